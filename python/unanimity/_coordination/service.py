@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timezone
 from functools import partial
@@ -135,6 +135,7 @@ _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
 _DRAIN_SECONDS_MAX = 365 * 86_400
+_WITHOUT_GATE = nullcontext()
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
 
@@ -578,13 +579,15 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
         coordinator = self._coordinator_if_ready() or await self._ready()
-        if self._gate is not None and self._gate.is_used():
+        passage = _WITHOUT_GATE if self._gate is None else self._gate.pass_at_once(request)
+        if passage is None:
             return await self._coordinate(request, None)
-        future, active_id = self._submit(coordinator, request, None)
-        try:
-            result = await future
-        finally:
-            self._forget(active_id)
+        with passage:
+            future, active_id = self._submit(coordinator, request, None)
+            try:
+                result = await future
+            finally:
+                self._forget(active_id)
         if not result.success:
             await self._note_failure(result)
         elif result.final_state is TransactionState.COMMITTING:
@@ -602,7 +605,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Run a request. `tables` are those that the decider has changed, if they are known."""
         await self._ready()
         submit = partial(self._coordinate_in_blocks, request, decider)
-        if self._gate is None or not self._gate.is_used():
+        if self._gate is None:
             return await submit()
         return await self._gate.coordinate(request, decider and (decider[0], tables), submit)
 

@@ -253,7 +253,7 @@ class KeyLocks:
 
     async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
         """Keep protected blocks away from a key or a database, whose locks a restore may need."""
-        if (gate := self._service._gate) is not None and gate.is_used():
+        if (gate := self._service._gate) is not None:
             self._withdrawals.append(await gate.hold(self._requester_id, store, key, timeout))
             await self._keep([])
 

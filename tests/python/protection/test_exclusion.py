@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from pathlib import Path
 
 import psycopg
@@ -17,6 +17,7 @@ from unanimity import (
     DeadlockDetected,
     InvalidRequest,
     LockTimeout,
+    LockType,
     OperationResult,
     Saga,
     StoreError,
@@ -187,6 +188,58 @@ async def test_a_block_waits_for_a_request_that_is_under_way(kind):
         async with other.protect("block", files("a")):
             assert Path("files/a/1").exists()
         await task
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("caller", ["waits", "is cancelled", "is in a lock"])
+async def test_a_block_waits_for_a_request_that_is_not_in_the_journal_yet(is_first, caller):
+    async def write():
+        async with service.lock("own") if caller == "is in a lock" else nullcontext():
+            await commit(service, "early", put("a/1"), timeout_seconds=100)
+
+    async def fail(folder, seconds):
+        with suppress(Failure):
+            async with other.protect("block", files(folder), timeout_seconds=seconds):
+                raise Failure
+
+    async with opened() as service, opened() as other:
+        if not is_first:
+            await fail("b", None)
+        # A request takes its locks before its first record.
+        locks = await Internals(service).lock_manager()
+        held = await locks.acquire_lock("files", LockType.EXCLUSIVE, "test", 100)
+        task = asyncio.create_task(write())
+        await until(Internals(service).requests_in_flight)
+        if caller == "is cancelled":
+            task.cancel()
+        try:
+            assert await other.describe("early") is None
+            with pytest.raises(LockTimeout):
+                await fail("a", 0)
+            await fail("b", 0)
+        finally:
+            await locks.release_lock(held.lock_id, "test")
+        await fail("a", None)
+        await asyncio.wait([task])
+        assert Path("files/a/1").exists()
+
+
+async def test_the_first_block_waits_for_a_locked_key():
+    async with opened() as service, opened() as other, service.transaction() as tx:
+        await tx.lock("files", "a/1")
+        with pytest.raises(LockTimeout):
+            async with other.protect("block", files("a"), timeout_seconds=0):
+                pass
+
+
+async def test_requests_publish_nothing_unless_a_block_is_near_their_data(monkeypatch):
+    async with opened() as service, opened() as other:
+        monkeypatch.setattr(Internals(service).gate.entries, "publish", None)
+        await commit(service, "before", put("a/1"))
+        assert not Path("unanimity.db-saved").exists()
+        async with held_elsewhere(other, files("a"), facts()):
+            await commit(service, "beside", put("b/1"), sql("DELETE FROM other"))
+        await commit(service, "after", put("a/2"), sql("DELETE FROM facts"))
 
 
 async def test_a_locked_key_is_read_after_the_restore():

@@ -121,7 +121,7 @@ class Block:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Surround the body, so that the work which it starts belongs to the block."""
-        with noting_threads(self.note_thread), self._member.entered():
+        with noting_threads(self.note_thread), self._member:
             yield
 
     async def await_turn(self) -> None:

@@ -2,6 +2,7 @@
 
 An entry need not be durable, because it counts only while its owner holds a file lock. Invariant:
 work publishes its entry before it reads the others, so at least one of two sees the other.
+A request that is near no block never changes its entry, so a notice on a board stands for that.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ from _thread import RLock
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from ..._base.ids import mint
-from .scopes import Scope
+from .board import Board, notices_in
+from .scopes import Outline, Scope, Target, scopes_of_targets
 from .storage import Claim, Storage, files_in, opened_like_folder
 
 WAITING, ACTIVE, CLOSING = "waiting", "active", "closing"
@@ -46,6 +49,8 @@ class Entries:
     def __init__(self, storage: Storage) -> None:
         """Create nothing yet."""
         self._storage = storage
+        self._board = Board(storage)
+        self._announced: dict[str, str] = {}
         # Unlike that of `threading`, gevent does not replace it.
         self._lock = RLock()
         self._published: dict[Path, Entry] = {}
@@ -84,10 +89,27 @@ class Entries:
                 claim, self._claim = self._claim, None
                 claim.release()
 
+    def announce(self, outlines: dict[str, Outline], name: str, targets: list[Target]) -> str:
+        """Add the active entry of a request cheaply, and return its id."""
+        self._announced[id := self._board.add(outlines, (name, targets))] = name
+        return id
+
+    def retract(self, id: str) -> None:
+        """Remove an entry that was announced."""
+        del self._announced[id]
+        self._board.remove(id)
+
+    def close(self) -> None:
+        """Remove the entries of requests, when none is running any more."""
+        self._board.close()
+        for entry in (it for it in self.own() if not it.is_block):
+            self.withdraw(entry)
+
     def own(self) -> list[Entry]:
-        """Return the entries of this service."""
+        """Return the entries of this service. The announced ones lack their scopes."""
+        announced = [Entry(id, it, False, [], state=ACTIVE) for id, it in self._announced.items()]
         with self._lock:
-            return list(self._published.values())
+            return [*self._published.values(), *announced]
 
     def read(self, *, with_requests: bool) -> list[Entry]:
         """Return the entries of live services, and remove the others."""
@@ -104,6 +126,8 @@ class Entries:
                 path.unlink(missing_ok=True)
             elif path.suffix == ".entry" and (entry := _read(path)) is not None:
                 found.append(entry)
+        if with_requests:
+            found += (_entry_of(*it) for it in notices_in(self._storage))
         return found
 
     def remove_dead(self) -> None:
@@ -111,6 +135,13 @@ class Entries:
         self.read(with_requests=True)
         for path in files_in(self._storage.log, ".owner"):
             Claim(path).is_held()
+
+
+def _entry_of(id: str, heading: dict[str, Any], notice: tuple[str, list[Target]]) -> Entry:
+    name, targets = notice
+    used = {store: heading[store] for store, _ in targets}
+    outlines = {store: Outline(**it | {"whole": Scope(**it["whole"])}) for store, it in used.items()}
+    return Entry(id, name, False, scopes_of_targets(outlines, targets), state=ACTIVE)
 
 
 def _read(path: Path) -> Entry | None:

@@ -34,7 +34,8 @@ _deleted_while_open: set[FileId] = set()
 def identity_of_folder(root: str | Path) -> int | None:
     """Read the creation time that the store in a folder has recorded."""
     try:
-        return int(Path(root, OWN_FOLDER, "created").read_text())
+        with open(f"{root}/{OWN_FOLDER}/created", "rb", buffering=0) as file:  # noqa: PTH123
+            return int(file.read())
     except (OSError, ValueError):
         return None
 

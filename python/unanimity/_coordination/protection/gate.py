@@ -2,7 +2,8 @@
 
 The service's locks cannot do this: they know names but no scopes, and can be lost. Invariants: a
 block that waits here holds nothing but what its enclosing blocks hold; work never waits for a block
-to which it belongs; the block of a dead process is restored before anything passes it.
+to which it belongs; the block of a dead process is restored before anything passes it; a request
+has an entry from before it looks for blocks until it is in the journal, even if there never was one.
 """
 
 from __future__ import annotations
@@ -10,15 +11,17 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from ..._base.contexts import asynccontextmanager
+from ..._base.forks import cached_property
 from ..._base.ids import mint
 from ..._engine import RUN_KEY, Coordinator
-from ..._exceptions import DeadlockDetected, LockTimeout, StoreError, UnanimityError
+from ..._exceptions import DeadlockDetected, LockTimeout, ServiceClosed, StoreError, UnanimityError
 from ..._runtime.attempt import CURRENT
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
@@ -28,16 +31,22 @@ from ..._types import CoordinationRequest, CoordinationResult, CoordinationType,
 from ..adapters import is_native_store
 from ..internals import Internals
 from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim
+from .files import OWN_FOLDER, identity_of_folder
 from .ledger import Ledger, refusal_of_undone
-from .membership import Member, members_around, members_waiting
+from .membership import Member, is_in_block, members_around, members_waiting
 from .scopes import (
     OUTSIDE,
     UNSURE,
+    Outline,
     Scope,
+    Target,
     Write,
     kind_of,
+    outlines_of,
     overlap,
     scope_of_part,
+    scopes_of_targets,
+    targets_of,
     writes_of,
     writes_to_tables,
 )
@@ -52,6 +61,36 @@ if TYPE_CHECKING:
 _COURTESY_SECONDS = 2
 _OPEN_MAX = 100_000
 _SAGAS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY)
+_Enlisted = tuple[str, list[str] | None]
+# The passage of a request that can change no part.
+_FREE = nullcontext()
+
+
+class Passage(Member):
+    """A context manager around the submission of a request that has passed, and the wait for it."""
+
+    def __init__(self, gate: Gate, id: str, request_id: str, withdraw: Callable[[], None]) -> None:
+        """Take over the entry with this id."""
+        super().__init__(id, gate.storage.journal)
+        self._gate, self._request_id, self._withdraw = gate, request_id, withdraw
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__()
+        if isinstance(error[1], asyncio.CancelledError):
+            run_later(self._withdraw_at_end(self._gate.service))
+        else:
+            self._withdraw()
+
+    async def _withdraw_at_end(self, service: ServiceCore) -> None:
+        """A request continues if its caller is cancelled."""
+        try:
+            await Internals(service).end_of(self._request_id)
+        except ServiceClosed:
+            # The request may be draining. The end of the shutdown removes its entry.
+            return
+        except UnanimityError:
+            pass
+        self._withdraw()
 
 
 class Turn:
@@ -218,7 +257,7 @@ class Gate:
         self.holders: dict[str, object] = {}
         """The task or thread that has called `hold`, by the id of its entry."""
         self._service = ref(service)
-        self._has_parts = any(kind_of(_unwrapped(it)) for it in service.stores.values())
+        self._stores = {name: it for name, it in service.stores.items() if kind_of(_unwrapped(it))}
         self._copies = str(storage.copies)
         self._is_used = False
         self._scopes: dict[str, tuple[str, list[Scope]]] = {}
@@ -230,9 +269,17 @@ class Gate:
         assert service is not None, "only its service uses a gate"
         return service
 
+    @cached_property
+    def _outlines(self) -> dict[str, Outline]:
+        """Those at the first request. A store that was unavailable then has a wider scope."""
+        return outlines_of(self._stores)
+
+    def _writes_of(self, operations: object) -> list[Write]:
+        return writes_of(outlines_of(self._stores), operations)
+
     def is_used(self) -> bool:
-        """Whether the journal has ever had a block. Until then, requests need not pass."""
-        if self._has_parts and not self._is_used:
+        """Whether the journal has ever had a block. Another process may begin one at any time."""
+        if self._stores and not self._is_used:
             self._is_used = os.access(self._copies, os.F_OK)
         return self._is_used
 
@@ -255,6 +302,49 @@ class Gate:
         return self._scopes[slot][1]
 
     # ---- requests ------------------------------------------------------------------------------
+
+    def pass_at_once(
+        self, request: CoordinationRequest, enlisted: _Enlisted | None = None
+    ) -> AbstractContextManager[None] | None:
+        """Return the passage of a request that no block concerns. Others need `coordinate`."""
+        id = request.coordination_id
+        if not self._stores or not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
+            return _FREE
+        if self._is_used and is_in_block():
+            return None
+        targets = targets_of(self._outlines, request.operations)
+        if enlisted is not None and enlisted[0] in self._outlines:
+            targets.append(enlisted)
+        if not targets:
+            return _FREE
+        if (entry := self._announce(id, targets)) is None:
+            return None
+        return Passage(self, entry, id, partial(self.entries.retract, entry))
+
+    def _announce(self, id: str, targets: list[Target]) -> str | None:
+        """Return the id of a new entry, unless a present or past block concerns the request."""
+        try:
+            entry = self.entries.announce(self._outlines, id, targets)
+        except OSError:
+            return None
+        is_clear = False
+        try:
+            is_clear = not (self.is_used() and self._is_concerned(id, targets))
+        finally:
+            if not is_clear:
+                self.entries.retract(entry)
+        return entry if is_clear else None
+
+    def _is_concerned(self, id: str, targets: list[Target]) -> bool:
+        # A block's entry precedes its record, which ends after its marks and folders are written.
+        if self.storage.has_blocks():
+            near = [it.scopes for it in self.entries.read(with_requests=False)]
+            near += [self.scopes_of(*it) for it in self.storage.records().items()]
+            own = scopes_of_targets(self._outlines, targets)
+            if any(overlap(it, own) for it in near):
+                return True
+        stores = {store for store, _ in targets}
+        return self.storage.is_marked(id) or any(self._must_reopen(it, False) for it in stores)
 
     async def _pass(
         self, id: str, writes: list[Write], seconds: float | None, *, may_repeat: bool = True
@@ -289,43 +379,46 @@ class Gate:
         self, id: str, store: str, key: str | None, seconds: float | None
     ) -> Callable[[], None]:
         """Pass before a transaction locks a key or a whole database. Returns the withdrawal."""
-        stores = self.service.stores
-        if key is None:
-            writes = writes_to_tables(store, stores[store], None)
-        else:
-            writes = writes_of(stores, [{"store": store, "key": key}])
+        outline = self._outlines.get(store)
         # The key of a lock in a database names no table.
-        writes = [it for it in writes if it.is_exact or key is None]
-        if (turn := await self._pass(id, writes, seconds, may_repeat=False)) is None:
+        if outline is None or (outline.kind == "rows" and key is not None):
             return lambda: None
-        entry = turn.entry
-        self.holders[entry.id] = _caller()
+        if (entry := self._announce(id, [(store, key)])) is not None:
+            remove = partial(self.entries.retract, entry)
+        else:
+            writes = self._writes_of([{"store": store, "key": key}])
+            turn = await self._pass(id, writes, seconds, may_repeat=False)
+            assert turn is not None, "it has a scope"
+            entry, remove = turn.entry.id, partial(self.entries.withdraw, turn.entry)
+        self.holders[entry] = _caller()
 
         def withdraw() -> None:
-            del self.holders[entry.id]
-            self.entries.withdraw(entry)
+            del self.holders[entry]
+            remove()
 
         return withdraw
 
     async def coordinate(
         self,
         request: CoordinationRequest,
-        enlisted: tuple[str, list[str] | None] | None,
+        enlisted: _Enlisted | None,
         submit: Callable[[], Awaitable[CoordinationResult]],
     ) -> CoordinationResult:
         """Submit a request once no other block is in its way, and keep new ones out until it ends.
 
         `enlisted` is a store, and the tables that its connection has changed if they are known.
         """
+        if (at_once := self.pass_at_once(request, enlisted)) is not None:
+            with at_once:
+                return await submit()
         id, service = request.coordination_id, self.service
-        if not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
-            return await submit()
-        writes = writes_of(service.stores, request.operations)
+        outlines = outlines_of(self._stores)
+        writes = writes_of(outlines, request.operations)
         for operation in request.operations if writes else ():
             if isinstance(operation, dict) and operation.keys() >= {"workflow", "run"}:
                 await self._add_run(str(operation["run"]))
-        if enlisted is not None:
-            writes += writes_to_tables(enlisted[0], service.stores[enlisted[0]], enlisted[1])
+        if enlisted is not None and (outline := outlines.get(enlisted[0])):
+            writes += writes_to_tables(enlisted[0], outline.whole, enlisted[1])
         seconds = request.timeout_seconds
         try:
             turn = await self._pass(id, writes, seconds if type(seconds) in (int, float) else 0)
@@ -334,37 +427,26 @@ class Gate:
             if (first := await Internals(service).status_of(id)) is not None and first.success:
                 raise
             return _not_started(request, error)
+        except OSError as error:
+            return _not_started(request, error)
         if turn is None:
             return await submit()
-        is_running = False
-        try:
+        withdraw = partial(self.entries.withdraw, turn.entry)
+        with ExitStack() as stack:
+            stack.callback(withdraw)
             if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
                 return refusal
             await self.reopen_folders([it.store for it in writes], creates=False)
             unsure = await self._add_to_ledgers(turn, writes)
-            member = Member(turn.entry.id, self.storage.journal)
-            member.parents = turn.entry.parents
-            is_running = True
-            with member.entered():
-                result = await submit()
-            is_running = False
+            stack.pop_all()
+        passage = Passage(self, turn.entry.id, id, withdraw)
+        passage.parents = turn.entry.parents
+        with passage:
+            result = await submit()
             for block, before in unsure:
                 if result.success and before and before == await _fingerprint(block, service):
                     await self.ledger(block.id).add_untouched(id)
-            return result
-        finally:
-            if is_running:
-                run_later(self._withdraw_at_end(turn.entry))
-            else:
-                self.entries.withdraw(turn.entry)
-
-    async def _withdraw_at_end(self, entry: Entry) -> None:
-        """A request continues if its caller is cancelled."""
-        try:
-            with suppress(UnanimityError):
-                await Internals(self.service).end_of(entry.name)
-        finally:
-            self.entries.withdraw(entry)
+        return result
 
     async def _add_to_ledgers(
         self, turn: Turn, writes: list[Write]
@@ -389,25 +471,28 @@ class Gate:
         service = self.service
         if (record := await Internals(service).describe(id)) is None:
             return
-        if turn := await self._pass(id, writes_of(service.stores, record.operations), seconds):
+        if turn := await self._pass(id, self._writes_of(record.operations), seconds):
             self.entries.withdraw(turn.entry)
         if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
             refusal.raise_for_state()
 
     async def reopen_folders(self, stores: list[str], *, creates: bool) -> None:
         """Reopen the file stores whose own files a block has deleted, here or elsewhere."""
-        from .files import identity_of_folder
-
         service = self.service
         for name in set(stores):
-            if kind_of(store := _unwrapped(service.stores.get(name))) != "files":
-                continue
-            found = identity_of_folder(store._path)
-            is_gone = not os.access(f"{store._path}/.unanimity", os.F_OK)
-            if creates if is_gone else found != store._native.created_at():
+            if self._must_reopen(name, creates):
                 scope = (await Internals(service).ready()).identity()[0], name
-                is_native = is_native_store(service.stores[name])
-                await in_thread(store._native.reopen, scope if is_native else None)
+                store = service.stores[name]
+                reopen = _unwrapped(store)._native.reopen
+                await in_thread(reopen, scope if is_native_store(store) else None)
+
+    def _must_reopen(self, name: str, creates: bool) -> bool:
+        if kind_of(store := _unwrapped(self.service.stores.get(name))) != "files":
+            return False
+        found = identity_of_folder(store._path)
+        if found is None and not os.access(f"{store._path}/{OWN_FOLDER}", os.F_OK):
+            return creates
+        return bool(found != store._native.created_at())
 
     # ---- runs ----------------------------------------------------------------------------------
 
@@ -446,19 +531,18 @@ class Gate:
         """Wait for the requests on a block's parts that have outlived their caller's entry."""
         from ..._observe.history.records import CoordinationRecord, history_filter
 
-        internals, stores = Internals(self.service), self.service.stores
-        names = [
-            name
-            for name, it in stores.items()
-            if kind_of(_unwrapped(it)) and self._meets(entry, [{"store": name}])
-        ]
+        def meets(operations: object) -> bool:
+            return overlap(scopes_of_targets(outlines, targets_of(outlines, operations)), scopes)
+
+        internals, outlines, scopes = Internals(self.service), outlines_of(self._stores), entry.scopes
+        names = [name for name, it in outlines.items() if overlap([it.whole], scopes)]
         while True:
             requests = self.entries.read(with_requests=bool(entry.parents))
             own = {it.name for it in requests if it.id in entry.parents and not it.is_block}
             pending: dict[str, Any] = {
                 it.coordination_id: None
                 for it in internals.requests_in_flight()
-                if not _may_be_calling(it.coordination_type) and self._meets(entry, it.operations)
+                if not _may_be_calling(it.coordination_type) and meets(it.operations)
             }
             for name in names:
                 chosen = history_filter(None, None, name, None, _OPEN_MAX, only_open=True)
@@ -466,17 +550,13 @@ class Gate:
                     CoordinationRecord.from_engine, await internals.history_rows(chosen)
                 ):
                     pending.pop(record.coordination_id, None)
-                    if self._meets(entry, _remaining_operations(record)):
+                    if meets(_remaining_operations(record)):
                         pending[record.coordination_id] = record.owner
             if not (waited := sorted(pending.keys() - own)):
                 return
             if {pending[it] for it in waited} - {None, *await internals.processes()}:
                 await internals.call_engine(Coordinator.recover)
             await patience.pause(f"the request {waited[0]}")
-
-    def _meets(self, entry: Entry, operations: object) -> bool:
-        writes = writes_of(self.service.stores, operations)
-        return overlap((it.scope for it in writes if it.scope is not None), entry.scopes)
 
 
 def _caller() -> object:
@@ -513,7 +593,9 @@ def _remaining_operations(record: CoordinationRecord) -> list[dict[str, Any]]:
 
 
 def _not_started(request: CoordinationRequest, error: Exception) -> CoordinationResult:
-    code = f"transaction.aborted.{'lock_timeout' if isinstance(error, LockTimeout) else 'deadlock'}"
+    cause = "lock_timeout" if isinstance(error, LockTimeout) else "deadlock"
+    is_of_lock = isinstance(error, UnanimityError)
+    code = f"transaction.aborted.{cause}" if is_of_lock else "request.journal_unavailable"
     id, stores = request.coordination_id, list(request.participating_stores)
-    message = f"not started: {error.args[0]}"
+    message = f"not started: {error.args[0] if is_of_lock else error}"
     return CoordinationResult(id, False, TransactionState.ABORTED, message, 0, stores, 0, 0, code)

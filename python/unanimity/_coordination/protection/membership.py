@@ -16,7 +16,6 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from ..._base.contexts import contextmanager
 from ..._runtime.attempt import CURRENT
 from ..._runtime.loop_thread import waiting_thread
 
@@ -58,15 +57,13 @@ class Member:
         self._attempt = CURRENT.get()
         self._checkpoint: Callable[[], None] | None = None
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
+    def __enter__(self) -> None:
         """Make the work of the current context belong to it."""
         _around.set((*_around.get(), self))
-        try:
-            yield
-        finally:
-            # A token would fail if the block ends in another context, as in a web dependency.
-            _around.set(tuple(it for it in _around.get() if it is not self))
+
+    def __exit__(self, *_: object) -> None:
+        # A token would fail if the block ends in another context, as in a web dependency.
+        _around.set(tuple([it for it in _around.get() if it is not self]))
 
     def open(self) -> None:
         """Begin to hold back the checkpoints of the block's step."""

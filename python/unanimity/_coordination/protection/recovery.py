@@ -22,6 +22,7 @@ from ..._types import CoordinationResult, TransactionState
 from ..internals import Internals
 from ..service import IS_RESTORING
 from ..service_locks import names_held_in
+from .board import remove_dead_boards
 from .gate import Gate
 from .storage import Record, Storage
 from .waiting import Patience
@@ -60,6 +61,7 @@ class Recovery:
             return None
         # The engine reports a journal that cannot be read.
         with suppress(OSError):
+            remove_dead_boards(self.storage)
             if self.storage.has_leftovers():
                 return run_later(self._pass(service, is_first))
         self._schedule()
@@ -230,6 +232,7 @@ async def without_blocks(service: ServiceCore, seconds: float) -> AsyncIterator[
     erasure = storage.erasure(mint())
     await Patience(None).take(erasure, "an erasure")
     try:
+        remove_dead_boards(storage)
         for slot in storage.slots():
             while not _discard_unopened(storage, slot):
                 record = storage.record(slot)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,8 @@ from ..._stores.names import _unwrapped
 from ...stores import FileStore, PostgresStore, SqliteStore
 
 INSIDE, OUTSIDE, UNSURE = "inside", "outside", "unsure"
+Target = tuple[str, str | Sequence[str] | None]
+"""A store, and a key or a statement, or else the names of tables. None stands for everything."""
 _WITHOUT_VALUES = {"delete", "drop", "truncate", "alter"}
 # With any of these words, a statement may change other rows than those that its values name.
 _WIDENING = {"select", "with", "or", "not", "case", "is", "between", "conflict", "replace", "merge"}
@@ -182,36 +185,78 @@ class Write:
         return is_plain and is_allowed and _WIDENING.isdisjoint(names)
 
 
-def writes_of(stores: Mapping[str, Any], operations: object) -> list[Write]:
-    """List what the operations of a request may change. The engine rejects malformed ones."""
-    writes: list[Write] = []
-    wholes: dict[str, Scope] = {}
+@dataclass(frozen=True)
+class Outline:
+    """What is needed to find the scopes of a store's operations, even in another process."""
+
+    kind: str
+    whole: Scope
+    dialect: str | None
+
+
+def outlines_of(stores: Mapping[str, Any]) -> dict[str, Outline]:
+    """Describe the stores that offer parts."""
+    outlines = {}
+    for name, store in zip(stores, map(_unwrapped, stores.values()), strict=True):
+        # A mock can have the class of a store, but has no data.
+        with suppress(AttributeError):
+            if (kind := kind_of(store)) is not None:
+                dialect = store._dialects[0] if kind == "rows" else None
+                outlines[name] = Outline(kind, scope_of_store(name, store), dialect)
+    return outlines
+
+
+def _changes_in(operations: object) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each operation and compensation with its store. The engine rejects malformed ones."""
     for operation in operations if isinstance(operations, (list, tuple)) else ():
         if not isinstance(operation, dict) or not isinstance(name := operation.get("store"), str):
             continue
-        if operation.get("type") in ("check", "note"):
-            continue
-        if kind_of(store := _unwrapped(stores.get(name))) is None:
-            writes.append(Write(str(name), None))
-            continue
-        whole = wholes[name] = wholes.get(name) or scope_of_store(name, store)
-        for body in (operation, operation.get("compensation")):
-            if isinstance(body, dict):
-                writes += _writes_in(str(name), store, whole, body)
+        if operation.get("type") not in ("check", "note"):
+            yield str(name), operation
+            if isinstance(compensation := operation.get("compensation"), dict):
+                yield str(name), compensation
+
+
+def writes_of(outlines: Mapping[str, Outline], operations: object) -> list[Write]:
+    """List what the operations of a request may change."""
+    writes: list[Write] = []
+    for name, operation in _changes_in(operations):
+        outline = outlines.get(name)
+        writes += [Write(name, None)] if outline is None else _writes_in(name, outline, operation)
     return writes
 
 
-def writes_to_tables(name: str, store: Any, tables: list[str] | None) -> list[Write]:
+def writes_to_tables(name: str, whole: Scope, tables: Sequence[str] | None) -> list[Write]:
     """List what an enlisted connection may change. None stands for unknown tables."""
-    whole = scope_of_store(name, _unwrapped(store))
     paths = [[]] if tables is None else [[it.lower()] for it in tables]
     return [Write(name, replace(whole, path=it), is_exact=False) for it in paths]
 
 
-def _writes_in(name: str, store: Any, whole: Scope, operation: dict[str, Any]) -> Iterator[Write]:
-    kind, key = kind_of(store), operation.get("key")
+def targets_of(outlines: Mapping[str, Outline], operations: object) -> list[Target]:
+    """Return the fields that determine the scopes of operations. This is cheaper than those."""
+    targets: dict[Target, None] = {}
+    for name, operation in _changes_in(operations):
+        if (outline := outlines.get(name)) is not None:
+            text = operation.get("statement" if outline.kind == "rows" else "key")
+            targets[name, text if isinstance(text, str) else None] = None
+    return [*targets]
+
+
+def scopes_of_targets(outlines: Mapping[str, Outline], targets: Iterable[Target]) -> list[Scope]:
+    """Return the scopes that `writes_of` or `writes_to_tables` would."""
+    writes: list[Write] = []
+    for name, it in targets:
+        if it is None or isinstance(it, str):
+            writes += _writes_in(name, outlines[name], {"key": it, "statement": it})
+        else:
+            writes += writes_to_tables(name, outlines[name].whole, it)
+    return [it.scope for it in writes if it.scope is not None]
+
+
+def _writes_in(name: str, outline: Outline, operation: dict[str, Any]) -> Iterator[Write]:
+    kind, whole, key = outline.kind, outline.whole, operation.get("key")
     if kind == "rows":
-        yield from _writes_of_statement(name, store, whole, operation.get("statement"), operation)
+        yield from _writes_of_statement(name, outline, operation)
     elif not isinstance(key, str):
         yield Write(name, whole, is_exact=False)
     elif kind == "files":
@@ -224,10 +269,9 @@ def _writes_in(name: str, store: Any, whole: Scope, operation: dict[str, Any]) -
         yield Write(name, whole, key, payload=payload if isinstance(payload, Mapping) else {})
 
 
-def _writes_of_statement(
-    name: str, store: Any, whole: Scope, text: object, operation: dict[str, Any]
-) -> Iterator[Write]:
-    syntaxes = {name: store._dialects[0]}
+def _writes_of_statement(name: str, outline: Outline, operation: dict[str, Any]) -> Iterator[Write]:
+    whole, text = outline.whole, operation.get("statement")
+    syntaxes = {name: str(outline.dialect)}
     change = Change({"store": name, "statement": str(text)}, syntaxes)
     if not isinstance(text, str) or not change.is_understood:
         yield Write(name, whole, is_exact=False)
@@ -237,4 +281,4 @@ def _writes_of_statement(
     elif _WITHOUT_VALUES.isdisjoint(change.names):
         yield from (Write(name, replace(whole, path=[it[-1].lower()])) for it in change.tables)
     else:
-        yield from writes_to_tables(name, store, list(dict.fromkeys(change.names)))
+        yield from writes_to_tables(name, whole, list(dict.fromkeys(change.names)))

@@ -179,6 +179,10 @@ class Storage:
         own = files_in(self.log, ".open", ".claim") + files_in(self.copies, ".copy", ".draft")
         return {it.stem for it in own}
 
+    def has_blocks(self) -> bool:
+        """Whether any block is open or waiting."""
+        return bool(files_in(self.log, ".open", ".entry"))
+
     def records(self) -> dict[str, Record]:
         """Return the open blocks by slot."""
         slots = [it.stem for it in files_in(self.log, ".open")]
@@ -279,7 +283,11 @@ class Storage:
                 path.unlink(missing_ok=True)
 
     def _mark_of(self, id: str) -> Path:
-        return self.copies / f"{sha256(id.encode(errors='replace')).hexdigest()[:32]}.undone"
+        return self.copies / _mark_name(id)
+
+    def is_marked(self, id: str) -> bool:
+        """Whether `undone_mark` would find a mark."""
+        return os.access(f"{self.copies}/{_mark_name(id)}", os.F_OK)
 
     def mark_undone(self, slot: str, id: str, began_at: str) -> None:
         """Durably mark the coordination that began at this time as undone."""
@@ -345,6 +353,10 @@ class Storage:
             _engine.make_private_folder(self.copies, self.journal)
             sync_folder(self.copies.parent)
             self._is_folder_synced = True
+
+
+def _mark_name(id: str) -> str:
+    return f"{sha256(id.encode(errors='replace')).hexdigest()[:32]}.undone"
 
 
 def read_replaced(path: Path) -> list[dict[str, Any]]:

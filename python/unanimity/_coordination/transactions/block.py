@@ -247,7 +247,7 @@ class Transaction:
         await self._service._ready()
         enlisted = EnlistedTransaction(connection)
         name = store_to_enlist(self._service.stores, store, enlisted.database)
-        if enlisted.database.name == "SQLite" and self._has_protected_blocks():
+        if enlisted.database.name == "SQLite" and self._service._gate is not None:
             # The connection will hold the write lock, and cannot tell which tables it changes.
             self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
             await self._locks.exclude_blocks(name, None, _BLOCK_SECONDS)

@@ -123,9 +123,10 @@ class Attempts:
         await retry(unless_committed, recover or self.recover)
 
     async def _status(self) -> CoordinationResult | None:
-        await self._service._ready()
-        if (gate := self._service._gate) is not None and gate.is_used():
-            await gate.confirm(self._next_id(), self._service._default_timeout)
+        status = await self._service._status_of(self._next_id())
+        if status is None or (gate := self._service._gate) is None or not gate.is_used():
+            return status
+        await gate.confirm(self._next_id(), self._service._default_timeout)
         return await self._service._status_of(self._next_id())
 
     async def _follow(self, result: CoordinationResult) -> None:
