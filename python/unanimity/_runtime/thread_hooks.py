@@ -1,16 +1,17 @@
-"""Reports each function that a coroutine awaits in another thread or process.
+"""Reports each function that a coroutine awaits in another thread or process, or that code starts.
 
-Neither asyncio nor anyio has a hook for this, so one function of each is wrapped. Invariant: the
-wrappers change nothing else.
+Neither the standard library nor anyio has hooks for this, so their functions are wrapped.
+Invariant: the wrappers change nothing else.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Callable
-from concurrent.futures import Future
-from functools import cache, partial
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cache, partial, wraps
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
@@ -32,6 +33,25 @@ def watch_threads(note: _Note) -> None:
         _watch_anyio(note, import_module(_ANYIO))
     else:
         sys.meta_path.insert(0, _AfterImport(_ANYIO, partial(_watch_anyio, note)))
+
+
+@cache
+def watch_starts(note: Callable[[threading.Thread | Future[Any]], None]) -> None:
+    """Report each new thread, and each function that is submitted to a pool, in its caller."""
+    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+
+    @wraps(start)
+    def note_and_start(self: threading.Thread) -> None:
+        note(self)
+        start(self)
+
+    @wraps(submit)
+    def submit_and_note(*arguments: Any, **keywords: Any) -> Future[Any]:
+        note(future := submit(*arguments, **keywords))
+        return future
+
+    threading.Thread.start = note_and_start  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit_and_note  # type: ignore[method-assign]
 
 
 class _AfterImport:

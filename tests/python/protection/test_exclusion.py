@@ -5,7 +5,10 @@ import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from queue import Queue
+from threading import Event, Thread
 
 import psycopg
 import pytest
@@ -26,9 +29,10 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
+from unanimity._coordination.protection import membership
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, Part, PostgresStore, SqliteStore
-from waiting import until
+from waiting import eventually, until
 
 TABLES = """
 CREATE TABLE facts (id TEXT PRIMARY KEY, who TEXT, size INT);
@@ -406,22 +410,77 @@ async def test_nested_blocks_that_wait_for_each_other_are_a_deadlock():
     assert {type(it) for it in ends} == {DeadlockDetected, type(None)}
 
 
-def test_the_threads_that_a_block_waits_for_belong_to_it():
+def through_queue(write, keys, *_):
+    done = Queue()
+    for key in keys:
+        Thread(target=lambda key=key: done.put(write(key))).start()
+    return [done.get(timeout=100) for _ in keys]
+
+
+def by_polling(write, keys, executor, _):
+    calls = [executor.submit(write, it) for it in keys]
+    eventually(lambda: all(it.done() for it in calls))
+
+
+def in_reverse(write, keys, *_):
+    with ThreadPoolExecutor(1) as own:
+        return [it.result() for it in reversed([own.submit(write, key) for key in keys])]
+
+
+WAYS_TO_WAIT = {
+    "executor": lambda write, keys, executor, _: list(executor.map(write, keys)),
+    "pool": lambda write, keys, _, pool: pool.map(write, keys),
+    "lazy pool": lambda write, keys, _, pool: list(pool.imap_unordered(write, keys)),
+    "two levels": lambda write, keys, first, pool: first.submit(pool.map, write, keys).result(),
+    "queue": through_queue,
+    "polling": by_polling,
+    "reverse": in_reverse,
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_WAIT)
+def test_the_threads_that_a_block_waits_for_belong_to_it(way, monkeypatch):
     def write(key):
-        with service.protect(key, files("a")), service.transaction(key) as tx:
+        with service.protect(key, files("a"), timeout_seconds=30), service.transaction(key) as tx:
             tx.add(**put(key))
 
-    with sync.CoordinationService({"files": sync.FileStore("files")}) as service:
+    monkeypatch.setattr(membership, "_WAIT_SECONDS_MIN", 0 if way == "polling" else 100)
+    with (
+        sync.CoordinationService({"files": sync.FileStore("files")}) as service,
+        ThreadPoolExecutor(2) as executor,
+        ThreadPool(2) as pool,
+    ):
         for fails in (True, False):
-            with (
-                suppress(Failure),
-                service.protect("outer", files()),
-                ThreadPoolExecutor(2) as pool,
-            ):
-                list(pool.map(write, ["a/1", "a/2"]))
+            with suppress(Failure), service.protect("outer", files()):
+                WAYS_TO_WAIT[way](write, ["a/1", "a/2"], executor, pool)
                 if fails:
                     raise Failure
             assert Path("files/a/1").exists() == Path("files/a/2").exists() != fails
+
+
+@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
+def test_another_request_in_the_pool_of_a_block_does_not_belong_to_it(kind):
+    def write(_):
+        with service.transaction() as tx:
+            tx.add(**put("a/1"))
+
+    def request():
+        has_begun.wait()
+        list(pool.map(write, [0]))
+
+    def until_it_waits(_):
+        has_begun.set()
+        entries = Internals(service._async).gate.entries
+        eventually(lambda: not other.is_alive() or any(it.waits_for for it in entries.own()))
+
+    has_begun, other = Event(), Thread(target=request)
+    with sync.CoordinationService({"files": sync.FileStore("files")}) as service, kind(2) as pool:
+        other.start()
+        with suppress(Failure), service.protect("block", files("a")):
+            list(pool.map(until_it_waits, [0]))
+            raise Failure
+        other.join()
+    assert Path("files/a/1").exists()
 
 
 async def test_a_step_of_a_saga_does_not_wait_for_its_saga():

@@ -1,35 +1,40 @@
 """Says to which blocks of this process the current task or thread belongs.
 
 Tasks and `asyncio.to_thread` inherit a context. Other threads have none, and may as well serve
-another request, so they belong to a block only while that is waiting for them.
+another request, so they belong to a block only while that is waiting for them. If the block has
+started them, any long wait counts.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from concurrent import futures
 from concurrent.futures.thread import _WorkItem
 from contextvars import ContextVar
 from pathlib import Path
+from time import monotonic
 from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from ..._runtime.attempt import CURRENT
-from ..._runtime.loop_thread import waiting_thread
+from ..._runtime.loop_thread import is_loop_running_here, waiting_thread
+from ..._runtime.thread_hooks import watch_starts
 
 # A block that waits less than this for a thread only checks whether that has finished.
 _WAIT_SECONDS_MIN = 10
+# The functions that wait, with the variable that says for what. These raise on a timeout.
+_DEMANDS = {
+    futures.Future.result.__code__: "self",
+    futures.Future.exception.__code__: "self",
+    futures.as_completed.__code__: "fs",
+}
 _WAITS = {
-    it.__code__: name
-    for it, name in (
-        (threading.Thread.join, "self"),
-        (futures.Future.result, "self"),
-        (futures.Future.exception, "self"),
-        (futures.wait, "fs"),
-        (futures.as_completed, "fs"),
-    )
+    threading.Thread.join.__code__: "self",
+    futures.wait.__code__: "fs",
+    threading.Condition.wait.__code__: "self",
 }
 _around: ContextVar[tuple[Member, ...]] = ContextVar("unanimity_blocks", default=())
 _open: list[Member] = []
@@ -47,6 +52,8 @@ class Member:
         """Whether it is a block that has been entered, and has neither succeeded nor failed."""
         self.threads: dict[futures.Future[Any], Any] = {}
         """The functions that its tasks have awaited in an executor."""
+        self.started: MutableMapping[object, float] = {}
+        """When it has started each thread, or submitted each function to a pool."""
         self.generated_ids: set[str] = set()
         """The ids of its work that is rarely repeated, and so not worth a fingerprint."""
         self.fingerprint: Callable[[object], Awaitable[str | None]] | None = None
@@ -67,6 +74,8 @@ class Member:
 
     def open(self) -> None:
         """Begin to hold back the checkpoints of the block's step."""
+        watch_starts(_note_start)
+        self.started = WeakKeyDictionary()
         self.is_open = True
         _open.append(self)
 
@@ -79,14 +88,55 @@ class Member:
                 self._checkpoint()
             self._checkpoint = None
 
-    def _is_waiting_for(self, work: set[object], frames: dict[int, FrameType]) -> bool:
-        for frame in _stack(frames.get(self._thread)):
-            if (name := _WAITS.get(frame.f_code)) is not None:
-                awaited, timeout = frame.f_locals.get(name, ()), frame.f_locals.get("timeout")
-                is_patient = timeout is None or timeout >= _WAIT_SECONDS_MIN - 1
-                if is_patient and not work.isdisjoint([awaited] if name == "self" else awaited):
-                    return True
-        return not work.isdisjoint(self.threads.copy())
+    def _is_waiting_for(self, work: list[Any], threads: dict[int, _Activity]) -> bool:
+        awaited: set[object] = set(self.threads.copy())
+        is_idle, others = False, dict(threads)
+        reached = [self._thread]
+        while reached:
+            for activity in filter(None, (others.pop(it, None) for it in reached)):
+                awaited |= activity.awaited
+                is_idle |= bool(activity.awaited)
+            reached = [id for id, it in others.items() if not awaited.isdisjoint(it.work)]
+        # A wait for a queue or an event, or a polling loop, does not say whom it is for.
+        started_at = None if work[0] is None else self.started.get(work[0])
+        if started_at is not None and (is_idle or monotonic() - started_at > _WAIT_SECONDS_MIN):
+            return True
+        return not awaited.isdisjoint(work)
+
+
+class _Activity:
+    """What a thread is doing at one moment."""
+
+    def __init__(self, thread: threading.Thread | None, frame: FrameType | None) -> None:
+        self.work: list[Any] = [thread]
+        """The future of the function that it is running, its thread, and its job in a pool."""
+        self.awaited: set[object] = set()
+        pool: Any = sys.modules.get("multiprocessing.pool")
+        for it in _stack(frame):
+            if (code := it.f_code) is _WorkItem.run.__code__:
+                self.work.insert(0, getattr(it.f_locals.get("self"), "future", thread))
+            elif (name := _DEMANDS.get(code) or _WAITS.get(code)) is not None:
+                found, timeout = it.f_locals.get(name, ()), it.f_locals.get("timeout")
+                if timeout is None or timeout >= _WAIT_SECONDS_MIN - 1 or code in _DEMANDS:
+                    self.awaited.update([found] if name == "self" else found)
+            elif pool is not None and it.f_globals is vars(pool):
+                if code.co_name == "worker":
+                    self.work.append(("job", it.f_locals.get("job")))
+                elif code.co_name in ("get", "wait", "next"):
+                    self.awaited.add(("job", getattr(it.f_locals.get("self"), "_job", -1)))
+
+
+def _note_start(work: threading.Thread | futures.Future[Any]) -> None:
+    if not _open:
+        return
+    # The package and an event loop start the workers of pools, which later serve other requests.
+    if isinstance(work, threading.Thread) and (
+        is_loop_running_here() or work.name.startswith("unanimity")
+    ):
+        return
+    for member in _around.get():
+        if member.is_open:
+            member.started[work] = monotonic()
 
 
 def _stack(frame: FrameType | None) -> Iterator[FrameType]:
@@ -105,12 +155,10 @@ def members_waiting(journal: Path) -> list[Member]:
     caller = threading.get_ident() if (waiting := waiting_thread()) is None else waiting.ident
     if not (others := [it for it in _open if it.journal == journal and it._thread != caller]):
         return []
-    frames = sys._current_frames()
-    work: set[object] = {it for it in threading.enumerate() if it.ident == caller}
-    for frame in _stack(frames.get(caller)):
-        if frame.f_code is _WorkItem.run.__code__ and (item := frame.f_locals.get("self")):
-            work.add(item.future)
-    return [it for it in others if it._is_waiting_for(work, frames)]
+    objects = {it.ident: it for it in threading.enumerate()}
+    threads = {id: _Activity(objects.get(id), it) for id, it in sys._current_frames().items()}
+    work = threads[caller].work if caller in threads else [objects.get(caller)]
+    return [it for it in others if it._is_waiting_for(work, threads)]
 
 
 def is_in_block() -> bool:
