@@ -10,6 +10,7 @@ import sys
 import time
 import tracemalloc
 from contextlib import closing, suppress
+from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
 import pytest
@@ -226,6 +227,55 @@ def test_a_file_that_stays_open_follows_a_restore_or_is_rejected():
             fail(pytest.fail)
 
 
+def test_a_locked_pid_file_is_restored_in_place():
+    with opened() as service, Path("files/a/pid").open("w") as pid:
+        fcntl.flock(pid, fcntl.LOCK_EX)
+        print(os.getpid(), file=pid, flush=True)
+        with suppress(Failure), service.protect("notes", Part("data")):
+            print("busy", file=pid, flush=True)
+            raise Failure
+        with service.protect("notes", Part("data")):
+            print("idle", file=pid, flush=True)
+    assert Path("files/a/pid").read_text() == f"{os.getpid()}\nidle\n"
+
+
+def test_a_nested_block_restores_a_file_that_the_outer_one_has_open():
+    with opened() as service, service.protect("import", Part("data")), NOTE.open("w") as report:
+        for line in ("first", "failing", "last"):
+            with suppress(Failure), service.protect(line, Part("data", folder="a")):
+                print(line, file=report, flush=True)
+                if line == "failing":
+                    raise Failure
+    assert NOTE.read_text() == "first\nlast\n"
+
+
+@pytest.mark.parametrize("change", ["rename", "rename and create", "swap", "rotate"])
+def test_a_log_that_a_failed_block_has_renamed_keeps_later_lines(change):
+    def log(text):
+        handler.emit(logging.makeLogRecord({"msg": text}))
+
+    handler, backup = RotatingFileHandler(NOTE, backupCount=2), NOTE.with_name("note.1")
+    backup.write_text("older")
+    with opened() as service, closing(handler), backup.open("a") as other:
+        with suppress(Failure), service.protect("notes", Part("data")):
+            if change == "rotate":
+                handler.doRollover()
+            else:
+                NOTE.rename("files/moved")
+            if change == "rename and create":
+                NOTE.write_text("new")
+            if change == "swap":
+                backup.rename(NOTE)
+                Path("files/moved").rename(backup)
+            log(" failed")
+            raise Failure
+        log(" next")
+        other.write(" too")
+    found = {it.name: it.read_text() for it in NOTE.parent.iterdir()}
+    assert found == {"note": "old next\n", "note.1": "older too"}
+    assert {it.name for it in Path("files").iterdir()} == {"a", ".unanimity"}
+
+
 def test_no_block_drops_a_file_lock():
     def is_locked(path):
         program = (
@@ -239,7 +289,7 @@ def test_no_block_drops_a_file_lock():
     with opened() as service, Path("files/lock").open("w") as lock, Path("data").open("w") as data:
         fcntl.lockf(lock, fcntl.LOCK_EX)
         fcntl.lockf(data, fcntl.LOCK_EX)
-        print("pages", file=data, flush=True)
+        print("page" * 128, file=data, flush=True)
         with suppress(Failure), service.protect("notes", Part("data")):
             raise Failure
         with service.protect("notes", Part("data")):

@@ -33,7 +33,7 @@ from .files import FolderPart
 from .gate import Gate, Turn
 from .kinds import BYTES_MAX, ITEMS_MAX, Budget, Kind
 from .marks import stamp
-from .membership import Member
+from .membership import Member, is_in_block
 from .parts import locations_of, open_parts
 from .recovery import gate_of
 from .restoring import Restore, request_of
@@ -201,7 +201,10 @@ class Block:
         self._journal_id, record.owner = (await Internals(service).ready()).identity()
         budget = Budget()
         saved = []
+        is_nested = is_in_block() or bool(self._turn and self._turn.blocks)
         for part in self._parts:
+            if isinstance(part, FolderPart):
+                part.is_nested = is_nested
             values = await part.save(budget)
             locations = locations_of(part, self._storage.journal)
             saved.append(SavedPart(part.name, part.selection, locations, part.layout, values))

@@ -58,12 +58,23 @@ class Difference:
         return bool(self.changed or self.new or self.missing)
 
 
+@dataclass
+class KeptOpen:
+    """A file that the process had open when a block began."""
+
+    id: FileId
+    positions: dict[int, int | None]
+    """The result of `Handle.position` for each descriptor."""
+
+
 class FolderPart(Kind):
     """All files in a folder and below it."""
 
     path: Path
-    open_at_start: Collection[FileId] | None = None
-    """The files that the process had open when the block began, if that was in this process."""
+    open_at_start: dict[str, KeptOpen] | None = None
+    """The part's open files by key, if the block began in this process."""
+    is_nested = False
+    """Whether its block is inside another one, which may have opened files."""
 
     async def open(self, journal: Path) -> None:
         """Reject a folder that is outside the store, or contains the journal."""
@@ -132,7 +143,7 @@ class FolderPart(Kind):
         return await in_thread(self._save, budget)
 
     def _save(self, budget: Budget) -> dict[str, bytes | Content]:
-        found, files = self._list(budget), OpenFiles()
+        found, files, kept = self._list(budget), OpenFiles(), {}
         if not self.layout:
             _LOG.warning("a block protects %s, which does not exist; check its name", self._top)
         for key, status in found.items():
@@ -143,7 +154,10 @@ class FolderPart(Kind):
                     f"{path} is a SQLite database, whose connections would not see a restored "
                     "file; move it elsewhere, and protect its rows"
                 )
-            if not all(it.follows_restore() for it in files.handles.get(id_of(status), ())):
+            if not (handles := files.handles.get(id_of(status), [])):
+                continue
+            kept[key] = KeptOpen(id_of(status), {it.number: it.position() for it in handles})
+            if not (self.is_nested or all(it.follows_restore() for it in handles)):
                 raise self.rejection(
                     f"this process has {path} open, and would not see a restored file; {_RULE}"
                 )
@@ -160,7 +174,7 @@ class FolderPart(Kind):
                         f"this process has {former} open, but that file has been replaced or "
                         f"deleted, so its writes would be lost; {_RULE}"
                     )
-        self.open_at_start = set(files.handles)
+        self.open_at_start = kept
         return {key: self._content(key, it.st_size, files) for key, it in found.items()}
 
     async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
@@ -208,25 +222,56 @@ class FolderPart(Kind):
         """Restore the contents. The caller restores the layout, and syncs."""
         files = OpenFiles()
         _deleted_while_open.intersection_update(files.handles)
+        written = {**difference.changed, **difference.new}
+        followed = self._followed(written, saved, files)
+        # Open files may have taken each other's names.
+        aside = {key: self._top / f"{_DRAFT}.{at}" for at, key in enumerate(followed)}
+        for key, now in followed.items():
+            if now != key:
+                (self.path / now).replace(aside[key])
         for key, status in difference.new.items():
             (self.path / key).unlink(missing_ok=True)
-            _deleted_while_open.add(id_of(status))
-        for key in (*difference.changed, *difference.missing):
-            path, now = self.path / key, difference.changed.get(key)
-            if now is not None and self._is_followed(now, files):
-                with files.opened(path, writes=True) as file:
-                    for chunk in saved[key].chunks():
-                        while chunk:
-                            chunk = chunk[file.write(chunk) :]
-                    file.truncate()
-            else:
-                _replace(path, saved[key], now)
+            if key not in followed.values():
+                _deleted_while_open.add(id_of(status))
+        for key in dict.fromkeys([*difference.changed, *difference.missing, *followed]):
+            path = self.path / key
+            if (now := followed.get(key)) is None:
+                _replace(path, saved[key], difference.changed.get(key))
+                continue
+            if now != key:
+                _make_room(path)
+                aside[key].replace(path)
+            with files.opened(path, writes=True) as file:
+                for chunk in saved[key].chunks():
+                    while chunk:
+                        chunk = chunk[file.write(chunk) :]
+                file.truncate()
+            self._rewind(key, files)
 
-    def _is_followed(self, status: os.stat_result, files: OpenFiles) -> bool:
-        """Whether the process keeps the file open between blocks, and must see it restored."""
-        handles = files.handles.get(id := id_of(status))
-        is_kept = self.open_at_start is None or id in self.open_at_start
-        return bool(handles) and is_kept and status.st_nlink == 1
+    def _followed(
+        self, written: dict[str, os.stat_result], saved: Collection[str], files: OpenFiles
+    ) -> dict[str, str]:
+        """Find the files that stay open between blocks, and must be restored in place.
+
+        Returns the present key of each, by its saved key.
+        """
+        keys = {
+            id_of(it): key
+            for key, it in written.items()
+            if id_of(it) in files.handles and it.st_nlink == 1
+        }
+        if (kept := self.open_at_start) is None:
+            return {key: key for key in keys.values() if key in saved}
+        renamed = {key: keys.pop(it.id) for key, it in kept.items() if it.id in keys}
+        # A log that is rotated gets a new file, which stays open in its turn.
+        return {key: key for key in keys.values() if key in kept} | renamed
+
+    def _rewind(self, key: str, files: OpenFiles) -> None:
+        """Make the next writes continue where they would have without the block."""
+        if (kept := (self.open_at_start or {}).get(key)) is not None:
+            for handle in files.handles.get(kept.id, ()):
+                if (position := kept.positions.get(handle.number)) is not None:
+                    os.lseek(handle.number, position, os.SEEK_SET)
 
     def restore_layout(self, saved: dict[str, int]) -> None:
         """Restore the empty folders and the permissions."""
@@ -257,11 +302,15 @@ class FolderPart(Kind):
                     sync_folder(parent)
 
 
-def _replace(path: Path, content: Content, now: os.stat_result | None) -> None:
-    """Replace a file atomically. It is private until the layout is restored."""
+def _make_room(path: Path) -> None:
     for folder, _, _ in os.walk(path, topdown=False):
         Path(folder).rmdir()
     path.parent.mkdir(parents=True, exist_ok=True)
+
+
+def _replace(path: Path, content: Content, now: os.stat_result | None) -> None:
+    """Replace a file atomically. It is private until the layout is restored."""
+    _make_room(path)
     draft = path.with_name(_DRAFT)
     with open(draft, "wb", opener=partial(os.open, mode=0o600)) as file:
         file.writelines(content.chunks())

@@ -19,6 +19,8 @@ from typing import BinaryIO
 from ..._base.contexts import contextmanager
 
 SQLITE_HEADER = b"SQLite format 3\0"
+# A locked file that is smaller names its holder. Others are databases, which cache their pages.
+_PAGE_BYTES_MIN = 512
 FileId = tuple[int, int]
 _DESCRIPTORS = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 _lock = RLock()
@@ -55,10 +57,16 @@ class Handle:
         has_lock = False
         with suppress(OSError):
             has_lock = "\nlock:" in Path(f"/proc/self/fdinfo/{self.number}").read_text()
-        if has_lock:
-            # An empty one is a lock file. Others are databases, whose pages are cached.
-            return self.status.st_size == 0
+        if has_lock and self.writes:
+            return self.status.st_size < _PAGE_BYTES_MIN
         return not self.writes or bool(self.flags & os.O_APPEND)
+
+    def position(self) -> int | None:
+        """Return where its next write begins, unless that is always at the end."""
+        with suppress(OSError):
+            if self.writes and not self.flags & os.O_APPEND:
+                return os.lseek(self.number, 0, os.SEEK_CUR)
+        return None
 
     def former_path(self) -> Path | None:
         """Return the path of a file that has been deleted, if the system tells."""
