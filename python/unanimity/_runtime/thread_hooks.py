@@ -38,7 +38,8 @@ def watch_threads(note: _Note) -> None:
 @cache
 def watch_starts(note: Callable[[threading.Thread | Future[Any]], None]) -> None:
     """Report each new thread, and each function that is submitted to a pool, in its caller."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(start)
     def note_and_start(self: threading.Thread) -> None:

@@ -139,8 +139,9 @@ class Entries:
 
 def _entry_of(id: str, heading: dict[str, Any], notice: tuple[str, list[Target]]) -> Entry:
     name, targets = notice
-    used = {store: heading[store] for store, _ in targets}
-    outlines = {store: Outline(**it | {"whole": Scope(**it["whole"])}) for store, it in used.items()}
+    outlines = {
+        store: Outline(**it | {"whole": Scope(**it["whole"])}) for store, it in heading.items()
+    }
     return Entry(id, name, False, scopes_of_targets(outlines, targets), state=ACTIVE)
 
 

@@ -235,10 +235,10 @@ class FolderPart(Kind):
                 _deleted_while_open.add(id_of(status))
         for key in dict.fromkeys([*difference.changed, *difference.missing, *followed]):
             path = self.path / key
-            if (now := followed.get(key)) is None:
+            if key not in followed:
                 _replace(path, saved[key], difference.changed.get(key))
                 continue
-            if now != key:
+            if followed[key] != key:
                 _make_room(path)
                 aside[key].replace(path)
             with files.opened(path, writes=True) as file:

@@ -3,7 +3,7 @@
 The service's locks cannot do this: they know names but no scopes, and can be lost. Invariants: a
 block that waits here holds nothing but what its enclosing blocks hold; work never waits for a block
 to which it belongs; the block of a dead process is restored before anything passes it; a request
-has an entry from before it looks for blocks until it is in the journal, even if there never was one.
+has an entry from before it looks for blocks until it is in the journal, even if it finds none.
 """
 
 from __future__ import annotations
@@ -534,7 +534,8 @@ class Gate:
         def meets(operations: object) -> bool:
             return overlap(scopes_of_targets(outlines, targets_of(outlines, operations)), scopes)
 
-        internals, outlines, scopes = Internals(self.service), outlines_of(self._stores), entry.scopes
+        internals, scopes = Internals(self.service), entry.scopes
+        outlines = outlines_of(self._stores)
         names = [name for name, it in outlines.items() if overlap([it.whole], scopes)]
         while True:
             requests = self.entries.read(with_requests=bool(entry.parents))
