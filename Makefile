@@ -1,4 +1,4 @@
-# Commands for people and for CI; `make help` lists them. `make test` and `make lint` are the gate.
+# Commands for people and for CI; `make help` lists them. The gate is .ci/run.
 # Python packages are installed under target/, and missing Debian packages by .ci/install.
 
 # The first usable interpreter. A distribution's is optimized, unlike a default build from source.
@@ -55,7 +55,8 @@ STAGES = MAKE="$(MAKE)" .ci/stages
 BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 
 .PHONY: help test try test-long test-costs lint lint-rust lint-python test-rust test-python
-.PHONY: build-tests build-rust-tests build-python-tests check-types
+.PHONY: test-integrations integrations-rust integrations-python
+.PHONY: build-tests build-rust-tests build-python-tests build-python-integrations check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
 .PHONY: long-released long-windows long-free-threaded
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
@@ -66,19 +67,27 @@ BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 help:
 	@grep -E '^# +make ' Makefile | sed 's/^# *//'
 
-# make test             installs what is missing, builds, and runs the tests once
+GATE_STAGES = NEXTEST_TEST_THREADS=$$((($(JOBS) + 2) / 3)) NEXTEST_STATUS_LEVEL=slow $(BATCH) $(STAGES)
+
+# make test             installs what is missing, builds, and runs the tests, with PostgreSQL and ZooKeeper
 test:
-	.ci/install gate
+	.ci/install test
 	$(MAKE) build-tests
-	@NEXTEST_TEST_THREADS=$$((($(JOBS) + 2) / 3)) NEXTEST_STATUS_LEVEL=slow \
-		$(BATCH) $(STAGES) test-python+test-rust
+	@$(GATE_STAGES) test-python+test-rust
+
+# make test-integrations  the same for MySQL, Redis, NATS, S3, PgBouncer and the frameworks, on the same build
+test-integrations: $(VENV)/dev-ready
+	.ci/install gate
+	$(MAKE) python
+	$(MAKE) --jobs=2 --no-print-directory build-rust-tests build-python-integrations
+	@$(GATE_STAGES) integrations-python+integrations-rust
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects, ALL=1 for a release
 test-long: export UNANIMITY_TEST_LONG := 1
 test-long: export PYTEST_TIMEOUT := 1800
 test-long: export UNANIMITY_TEST_ALL := $(ALL)
 test-long: export ROTATION := $(ROTATION)
-test-long:
+test-long: $(VENV)/dev-ready
 	@echo "ROTATION=$(ROTATION)"
 	.ci/install long
 	$(MAKE) build-tests
@@ -86,7 +95,7 @@ test-long:
 
 # make test-costs       the gate's tests, and the processor time of each Python file and Rust test
 test-costs: export UNANIMITY_TEST_COSTS := $(TARGET)/test-costs.tsv
-test-costs: build-tests
+test-costs: $(VENV)/dev-ready build-tests
 	rm -f $(UNANIMITY_TEST_COSTS)
 	$(IN_MEMORY) $(BATCH) $(NEXTEST) $(ENGINE) --config "target.'cfg(unix)'.runner='$(CURDIR)/.ci/timed'"
 	$(BATCH) $(BIN)/pytest $(GATE_OPTIONS)
@@ -101,18 +110,22 @@ build-rust-tests:
 	$(TEST_BUILD) $(ENGINE) --no-run
 
 # Collecting the tests once writes the bytecode that each test process would otherwise compile.
-# So does importing the large packages that tests import later.
 # Errors of the collection are reported when the tests run.
 build-python-tests:
-	-$(BIN)/pytest -q --collect-only >/dev/null
+	-$(BIN)/pytest -q --collect-only --integrations=without >/dev/null
+
+# The same for the large packages that tests import after the collection.
+build-python-integrations:
 	$(BIN)/python -c 'import agents, moto.s3.urls, moto.server'
 
 # make try              rebuilds the package if Rust has changed, and runs TESTS="tests/python/locks -k lease"
-try: python
-	$(BIN)/pytest -q $(or $(TESTS),$(error name the tests, as in: make try TESTS=tests/python/locks))
+# With INTEGRATIONS=1, it includes the tests of `make test-integrations`.
+try: python $(if $(INTEGRATIONS),$(VENV)/dev-ready)
+	$(BIN)/pytest -q $(if $(INTEGRATIONS),,--integrations=without) \
+		$(or $(TESTS),$(error name the tests, as in: make try TESTS=tests/python/locks))
 
 # make lint             the formatters' checks, the linters and the type checks
-lint: python
+lint: python $(VENV)/dev-ready
 	@$(STAGES) lint-rust+lint-python+check-types
 
 lint-rust:
@@ -132,11 +145,20 @@ check-types:
 # Like the Python tests, these keep their files in memory if 8 GiB are free there.
 IN_MEMORY = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 >= 8 * 2^20 { print "TMPDIR=/dev/shm" }')
 # By default, nextest starts a copy of itself before each test, which only benefits Ctrl-Z.
+GATE_NEXTEST = $(IN_MEMORY) NEXTEST_DOUBLE_SPAWN=0 $(NEXTEST) $(ENGINE)
+# A Rust test of an optional server has the server in its name, or loops over all stores.
+RUST_INTEGRATIONS := test(/mysql|mariadb|nats|redis|^fencing::|^participants::(kill|step|step_kill)_test::/)
 test-rust:
-	$(IN_MEMORY) NEXTEST_DOUBLE_SPAWN=0 $(NEXTEST) $(ENGINE)
+	$(GATE_NEXTEST) -E 'not $(RUST_INTEGRATIONS)'
+
+integrations-rust:
+	$(GATE_NEXTEST) -E '$(RUST_INTEGRATIONS)'
 
 test-python:
-	$(BIN)/pytest $(GATE_OPTIONS)
+	$(BIN)/pytest $(GATE_OPTIONS) --integrations=without
+
+integrations-python:
+	$(BIN)/pytest $(GATE_OPTIONS) --integrations=only
 
 # All of them, so that calling `support::seed` is enough for a test to get fresh seeds.
 long-rust:
@@ -151,7 +173,7 @@ long-python:
 	UNANIMITY_TEST_POOLED=1 UNANIMITY_TEST_LONG=$(ALL) $(BIN)/pytest $(PYTEST_OPTIONS) --part=python \
 		-k "not (mysql or sqlite)" $(POOLED:%=tests/python/stores/test_%.py)
 
-long-browsers:
+long-browsers: $(VENV)/browsers-ready
 	$(BIN)/pytest $(GATE_OPTIONS) --part=browsers
 
 # Each of these keeps a core busy. SECONDS is how long each test injects faults.
@@ -178,7 +200,7 @@ long-newest: $(VENV)/ready
 	$(NEWEST_VENV)/bin/pytest -q --part=clients -k chroma tests/python/stores
 
 # The gate of the last release, against this build. TESTS="tests/python/locks -k block" selects.
-long-released:
+long-released: $(VENV)/browsers-ready
 	$(BIN)/python tests/python/support/released_tests.py --jobs=$(JOBS) $(TESTS)
 
 long-upgrade: released
@@ -198,7 +220,7 @@ long-free-threaded:
 		--override-channels --channel conda-forge python-freethreading=3.14 pip
 	env -u PYO3_PYTHON -u VIRTUAL_ENV MATURIN_PEP517_ARGS="--profile demo" \
 		$(FREE_THREADED)/bin/python -m pip install --quiet . \
-		$$(grep -E '^(pytest|hypothesis)' requirements-dev.txt) pytest-asyncio
+		$$(grep -E '^(pytest|hypothesis)' requirements-test.txt)
 	$(FREE_THREADED)/bin/python -m pytest $(PYTEST_OPTIONS) --part=python \
 		-k "not postgres" $$(cat tests/python/portable.txt)
 
@@ -212,7 +234,7 @@ postgres-versions:
 	$(MAKE) test-long PARTS=servers
 
 # make fix              formats, and fixes what the linters can fix
-fix: python
+fix: python $(VENV)/dev-ready
 	$(AS_MATURIN) cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 	$(BIN)/ruff check --fix $(PYTHON_SOURCES)
@@ -246,14 +268,20 @@ $(BIN)/python:
 
 # All that a build needs.
 $(BIN)/maturin: | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check "$$(grep '^maturin==' requirements-dev.txt)"
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check "$$(grep '^maturin==' requirements-test.txt)"
 
 # uv takes a tenth of pip's time, but does not know pip's settings, such as an index of one's own.
-$(VENV)/ready: requirements-dev.txt | $(BIN)/python
+INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python -r $< || \
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<
+$(VENV)/ready: requirements-test.txt | $(BIN)/python
 	@$(BIN)/python -c 'import sys; sys.exit("the development tools need Python 3.11 or later; delete target/venv and set PYTHON" if sys.version_info < (3, 11) else 0)'
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile "$$(grep '^uv==' $<)"
-	$(BIN)/uv pip install --quiet --python $(BIN)/python -r $< || \
-		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<
+	$(INSTALL)
+	touch $@
+
+$(VENV)/browsers-ready: $(VENV)/dev-ready
+$(VENV)/dev-ready $(VENV)/browsers-ready: $(VENV)/%-ready: requirements-%.txt $(VENV)/ready
+	$(INSTALL)
 	touch $@
 
 # make python           the package, built and installed into target/venv; RELEASE=1 for the real speed
@@ -373,7 +401,7 @@ simulate:
 		-E 'test(/^simulated_cluster::engines::.*seeds_test::/)'
 
 # The gate's environment, and the clients that are slow to install.
-$(CLIENTS_VENV)/ready: requirements-clients.txt examples/requirements.txt $(VENV)/ready
+$(CLIENTS_VENV)/ready: requirements-clients.txt examples/requirements.txt requirements-dev.txt requirements-browsers.txt $(VENV)/ready
 	$(PYTHON) -m venv $(CLIENTS_VENV)
 	$(BIN)/uv pip install --quiet --python $(CLIENTS_VENV)/bin/python -r $< || \
 		$(CLIENTS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
@@ -403,7 +431,7 @@ mutants: $(VENV)/ready
 	rm -rf $(MUTANTS)
 	git clone --quiet . $(MUTANTS)
 	cd $(MUTANTS) && PATH=$(MUTANTS)-tools/bin:$$PATH python tests/mutants/plant.py $(or $(SEED),1) $(or $(COUNT),40)
-	$(MAKE) -C $(MUTANTS) python
+	$(MAKE) -C $(MUTANTS) python $(MUTANTS)/target/venv/dev-ready
 	cd $(MUTANTS) && env -u SEED $(IN_MEMORY) $(PYTHON) tests/mutants/detect.py
 
 # make scenarios        rewrites the expected output of the scenarios; read the difference
@@ -411,7 +439,7 @@ scenarios:
 	UPDATE_SCENARIOS=1 $(NEXTEST) -p unanimity-core -E 'test(/^scenarios::/)'
 
 # make docs             rewrites what is printed from the code: protocols.md, configuration.md, metrics.md, the matrices
-docs: python
+docs: python $(VENV)/dev-ready
 	$(BIN)/python website/api_pages.py
 	UPDATE_DOCS=1 $(NEXTEST) $(ENGINE) -E 'test(/^(protocols|metrics)_page::/)'
 	UPDATE_DOCS=1 UNANIMITY_TEST_LONG=1 UNANIMITY_TEST_ALL=1 $(BIN)/pytest --part=all $(addprefix tests/python/,crashes/test_crash_matrix.py \

@@ -47,4 +47,4 @@ jobs:
           python-version: "3.14"
       - uses: $/.github/actions/rust
       - uses: Swatinem/rust-cache@v2
-      - run: make test PYTHON=python3.14
+      - run: make test test-integrations PYTHON=python3.14

@@ -299,6 +299,7 @@ async def test_the_functions_of_memories_repairs_and_lifespans(form: Form, tmp_p
     assert not form.uncalled
 
 
+@pytest.mark.integration
 async def test_a_callback_that_cannot_be_awaited_is_rejected(tmp_path: Path) -> None:
     from unanimity.contrib.langchain import LangChainStore
     from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore

@@ -86,6 +86,7 @@ async def service(tmp_path):
         yield service
 
 
+@pytest.mark.integration
 def test_every_released_class_keeps_its_module_in_both_orders_of_imports():
     names = [*json.loads((SAMPLES / "private-names.json").read_text()).items()]
     subprocess.run([sys.executable, "-c", LOOKUP], input=json.dumps(names), text=True, check=True)

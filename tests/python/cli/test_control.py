@@ -261,6 +261,7 @@ def test_an_outage_is_listed_before_any_number_of_parked_steps(
     asyncio.run(run())
 
 
+@pytest.mark.integration
 def test_an_unreachable_store_is_reported_without_waiting_work(tmp_path: Path, told: Any) -> None:
     async def run() -> None:
         journal = str(tmp_path / "journal.db")

@@ -13,6 +13,7 @@ from operating import (
     config_rows_servers,  # and these
 )
 from operating.config_rows import ROWS, World
+from suite_rules import integration_if
 from unanimity._config.keys import KEYS
 
 # A row that covers several keys runs once.
@@ -24,7 +25,9 @@ def test_every_key_has_a_row() -> None:
 
 
 @pytest.mark.sampled(every=5)
-@pytest.mark.parametrize("row", _TESTS, ids=list(_TESTS.values()))
+@pytest.mark.parametrize(
+    "row", [integration_if("event_bus.stream" in keys, it, id=keys) for it, keys in _TESTS.items()]
+)
 def test_each_key_has_its_documented_effect(
     row: object, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

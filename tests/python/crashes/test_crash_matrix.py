@@ -28,9 +28,11 @@ from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
 from suite import EXHAUSTIVE, ROOT, kill_sample
+from suite_rules import integration_if
 
 PAGE = ROOT / "docs" / "internals" / "crash-matrix.md"
 TRIED = kill_sample(CASES)
+WITH_OPTIONAL = [case for case in TRIED if EXHAUSTIVE or {"mysql", "redis"} - case.bystanders]
 AT_ONCE = 3
 TRANSACTIONS = 2000
 
@@ -107,50 +109,67 @@ def _lines(path: Path) -> list[str]:
     return path.read_text().splitlines() if path.exists() else []
 
 
-@pytest.fixture(scope="module")
-def results(
-    postgres: PostgresCluster, mariadb: MariaDbServer, redis: RedisServer
-) -> Iterator[dict[Case, list[str]]]:
-    """Run the kills on one server of each kind, and return the problems of each case."""
-    server, url = postgres, redis.fresh_url()
-    # Earlier tests share the servers, and may have left transactions prepared.
-    before = {*server.prepared(), *mariadb.prepared()}
+def kill_each(cases: list[Case], server: PostgresCluster) -> dict[Case, list[str]]:
+    """Run the kills, and return the problems of each case."""
+    # Earlier tests share the server, and may have left transactions prepared.
+    before = set(server.prepared())
+    database = server.create_database()
+    create = "CREATE TABLE {} (name text PRIMARY KEY);"
+    server.query(database, "".join(create.format(table_of(case)) for case in cases))
+
+    def one(case: Case) -> list[str]:
+        own, table = database, table_of(case)
+        if case.is_strong:
+            # A separate database keeps its locks apart from those of other cases.
+            own = server.create_database()
+            server.query(own, create.format(table))
+        level = "strong" if case.is_strong else "session"
+        world = World(Path(place) / table, server.dsn(own), table, case.index, level)
+        world.make()
+        try:
+            return troubles(case, world)
+        except subprocess.TimeoutExpired as error:
+            return [f"it hangs: {error.stderr!r}"]
+
     with (
-        pytest.MonkeyPatch.context() as patch,
         tempfile.TemporaryDirectory(prefix="unanimity-kill-") as place,
+        ThreadPoolExecutor(AT_ONCE) as pool,
     ):
-        patch.setenv("UNANIMITY_TEST_REDIS", url)
-        database = server.create_database()
-        tables = [f"facts_{number}" for number in range(len(TRIED))]
-        create = "CREATE TABLE {} (name text PRIMARY KEY);"
-        server.query(database, "".join(map(create.format, tables)))
-        create_there = "CREATE TABLE {} (name varchar(200) PRIMARY KEY);"
-        there = mariadb.database_with("".join(map(create_there.format, tables)))
+        found = dict(zip(cases, pool.map(one, cases), strict=True))
+    assert set(server.prepared()) <= before
+    return found
+
+
+def table_of(case: Case) -> str:
+    return f"facts_{TRIED.index(case)}"
+
+
+@pytest.fixture(scope="module")
+def without_optional(postgres: PostgresCluster) -> dict[Case, list[str]]:
+    return kill_each([case for case in TRIED if case not in WITH_OPTIONAL], postgres)
+
+
+@pytest.fixture(scope="module")
+def with_optional(
+    postgres: PostgresCluster, mariadb: MariaDbServer, redis: RedisServer
+) -> dict[Case, list[str]]:
+    before = set(mariadb.prepared())
+    create = "CREATE TABLE {} (name varchar(200) PRIMARY KEY);"
+    there = mariadb.database_with("".join(create.format(table_of(it)) for it in WITH_OPTIONAL))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("UNANIMITY_TEST_REDIS", redis.fresh_url())
         patch.setenv("UNANIMITY_TEST_MYSQL", there)
-
-        def one(number: int) -> list[str]:
-            case, own = TRIED[number], database
-            if case.is_strong:
-                # A separate database keeps its locks apart from those of other cases.
-                own = server.create_database()
-                server.query(own, create.format(tables[number]))
-            folder, level = Path(place) / str(number), "strong" if case.is_strong else "session"
-            world = World(folder, server.dsn(own), tables[number], case.index, level)
-            world.make()
-            try:
-                return troubles(case, world)
-            except subprocess.TimeoutExpired as error:
-                return [f"it hangs: {error.stderr!r}"]
-
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            found = dict(zip(TRIED, pool.map(one, range(len(TRIED))), strict=True))
-        assert {*server.prepared(), *mariadb.prepared()} <= before
-        yield found
+        found = kill_each(WITH_OPTIONAL, postgres)
+    assert set(mariadb.prepared()) <= before
+    return found
 
 
-@pytest.mark.parametrize("case", TRIED, ids=[case.name for case in TRIED])
-def test_all_stores_agree_after_a_kill_at(case: Case, results: dict[Case, list[str]]) -> None:
-    assert results[case] == []
+@pytest.mark.parametrize(
+    "case", [integration_if(case in WITH_OPTIONAL, case, id=case.name) for case in TRIED]
+)
+def test_all_stores_agree_after_a_kill_at(case: Case, request: pytest.FixtureRequest) -> None:
+    fixture = "with_optional" if case in WITH_OPTIONAL else "without_optional"
+    assert request.getfixturevalue(fixture)[case] == []
 
 
 @pytest.mark.long

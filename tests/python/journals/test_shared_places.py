@@ -9,7 +9,6 @@ from urllib.parse import quote
 
 import psycopg
 import pytest
-from redis import Redis
 
 import forked
 from servers.postgres_cluster import PostgresCluster
@@ -171,6 +170,8 @@ async def test_services_that_create_a_store_together_record_one_identity(postgre
 
 
 async def test_a_store_that_was_emptied_gets_a_new_identity(postgres, redis):
+    from redis import Redis
+
     database, url = postgres.create_database(), redis.fresh_url()
     service = CoordinationService({"cache": RedisStore(url)}, journal=postgres.dsn(database))
     latest = "SELECT lock_tokens[cardinality(lock_tokens)] FROM coordination_transactions"

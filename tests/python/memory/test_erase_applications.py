@@ -76,6 +76,7 @@ async def transactions(memory, call, subject):
         tx.on("rows").executemany("INSERT INTO items VALUES (?, ?, ?)", rows)
 
 
+@pytest.mark.integration
 async def test_an_agent_whose_role_cannot_add_the_tables_of_owners_keeps_working(postgres):
     role = database = postgres.create_database()
     async with Memory(PostgresStore(postgres.dsn(database)), journal="memory:") as memory:
@@ -97,7 +98,10 @@ def files_with(text, folder) -> str:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
 
 
-@pytest.mark.parametrize("application", [chat, documents, agent, ingestion, transactions])
+@pytest.mark.parametrize(
+    "application",
+    [chat, documents, pytest.param(agent, marks=pytest.mark.integration), ingestion, transactions],
+)
 async def test_the_first_receipt_is_complete_and_true(tmp_path, application, monkeypatch):
     rows, journal = SqliteStore(tmp_path / "rows.db"), tmp_path / "journal.db"
     async with CoordinationService({"rows": rows}, journal=journal, workflows=[ingest]) as service:

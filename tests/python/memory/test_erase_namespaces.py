@@ -11,6 +11,7 @@ from unanimity.contrib.langgraph import LangGraphStore
 from unanimity.memory import Memory
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
 @pytest.mark.parametrize(("user", "label"), [("48213", "48213"), ("7", "user_7"), ("ann", "ann")])
 async def test_an_item_is_listed_until_it_is_deleted(

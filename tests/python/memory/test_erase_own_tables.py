@@ -63,6 +63,7 @@ async def test_a_table_with_a_name_like_ours_is_searched(kind, request, tmp_path
     assert sorted(receipt.locations) == sorted(f"store/rows/{it}" for it in names)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_the_tables_that_we_create_are_recognized(kind, request, tmp_path):
     from unanimity.contrib.langgraph import LangGraphCheckpointer

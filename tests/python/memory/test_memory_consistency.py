@@ -8,17 +8,10 @@ from array import array
 
 import numpy
 import pytest
-from langchain_core.documents import Document
-from langgraph.store.base import PutOp
-from llama_index.core.schema import TextNode
-from llama_index.core.vector_stores import VectorStoreQuery
 
 import waiting
 from oracles.memory_parts import Match, word_counts
 from unanimity import CoordinationService, LockTimeout, SqliteStore, sync
-from unanimity.contrib.langchain import LangChainStore
-from unanimity.contrib.langgraph import LangGraphStore
-from unanimity.contrib.llama_index import LlamaIndexStore
 from unanimity.contrib.openai_agents import MemorySession
 from unanimity.memory import Memory
 from unanimity.staged import StagedStore
@@ -51,7 +44,14 @@ class Stalling(StagedStore):
         return [Match(key, scores[key]) for key in sorted(scores, key=scores.get)[::-1][:limit]]
 
 
+@pytest.mark.integration
 async def test_a_search_waits_for_a_replacement_of_its_subjects_facts(tmp_path, monkeypatch):
+    from llama_index.core.vector_stores import VectorStoreQuery
+
+    from unanimity.contrib.langchain import LangChainStore
+    from unanimity.contrib.langgraph import LangGraphStore
+    from unanimity.contrib.llama_index import LlamaIndexStore
+
     rows, vectors = SqliteStore(tmp_path / "rows.db"), Stalling(tmp_path / "staging.db")
     service = CoordinationService({"rows": rows, "vectors": vectors}, journal="memory:")
     async with service, Memory(rows, vectors, service=service, embed=word_counts) as memory:
@@ -170,7 +170,16 @@ async def test_an_embedding_function_may_reuse_its_output(tmp_path):
         assert [it.text for it in await memory.recall([1, 0], limit=2)] == ["0", "1"]
 
 
+@pytest.mark.integration
 async def test_adapters_copy_their_arguments_before_they_first_wait(tmp_path):
+    from langchain_core.documents import Document
+    from langgraph.store.base import PutOp
+    from llama_index.core.schema import TextNode
+
+    from unanimity.contrib.langchain import LangChainStore
+    from unanimity.contrib.langgraph import LangGraphStore
+    from unanimity.contrib.llama_index import LlamaIndexStore
+
     memory = memory_in(tmp_path, sync.Memory, embed=word_counts)
     tags = ["given"]
     calls = [

@@ -9,10 +9,6 @@ from math import cos, sin
 from random import Random
 
 import pytest
-from langchain_core.documents import Document
-from langgraph.store.base import PutOp
-from llama_index.core.schema import TextNode
-from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, VectorStoreQuery
 
 import suite
 from oracles.memory_parts import Database
@@ -28,9 +24,6 @@ from oracles.search_model import (
 from servers.client_stores import make_chroma, pgvector_cluster
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
 from unanimity._memory.storage.vectors import RESULTS_MAX
-from unanimity.contrib.langchain import LangChainStore
-from unanimity.contrib.langgraph import LangGraphStore
-from unanimity.contrib.llama_index import LlamaIndexStore
 from unanimity.contrib.openai_agents import MemorySession
 from unanimity.memory import Memory
 from unanimity.stores import LanceStore, QdrantStore
@@ -263,8 +256,13 @@ async def test_qdrant_accepts_the_sparse_vectors_of_its_client(tmp_path):
             await store.nearest(models.FusionQuery(fusion="rrf"))
 
 
+@pytest.mark.integration
 @without("sqlite", "qdrant-Euclid")
 async def test_langchain_agrees_with_the_model(memory, random):
+    from langchain_core.documents import Document
+
+    from unanimity.contrib.langchain import LangChainStore
+
     model, store = new_model(random, [None]), LangChainStore(memory)
     await store.aadd_documents(
         [Document(it.text, id=id, metadata=it.metadata) for id, it in model.items.items()]
@@ -284,8 +282,13 @@ async def test_langchain_agrees_with_the_model(memory, random):
     assert ids(await retriever.ainvoke(query)) == [id for id in best if similarities[id] >= 0.99]
 
 
+@pytest.mark.integration
 @without("sqlite", "qdrant-Euclid")
 async def test_langgraph_agrees_with_the_model(memory, random):
+    from langgraph.store.base import PutOp
+
+    from unanimity.contrib.langgraph import LangGraphStore
+
     model = new_model(random, ["ann", "bob"])
     store = LangGraphStore(memory, fields=["text"], subject=lambda namespace: namespace[0])
     await store.abatch(
@@ -302,8 +305,14 @@ async def test_langgraph_agrees_with_the_model(memory, random):
         assert [it.score for it in found] == close_to(model.similarities(query), expected)
 
 
+@pytest.mark.integration
 @without("postgres", "sqlite")
 async def test_llama_index_agrees_with_the_model(memory, random):
+    from llama_index.core.schema import TextNode
+    from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, VectorStoreQuery
+
+    from unanimity.contrib.llama_index import LlamaIndexStore
+
     model, store = new_model(random, [None]), LlamaIndexStore(memory)
     await store.async_add(
         [
@@ -324,8 +333,12 @@ async def test_llama_index_agrees_with_the_model(memory, random):
         assert found.similarities == close_to(model.similarities(query), found.ids)
 
 
+@pytest.mark.integration
 @without("postgres", "sqlite")
 async def test_subjects_with_equal_names_keep_their_data(memory):
+    from unanimity.contrib.langchain import LangChainStore
+    from unanimity.contrib.langgraph import LangGraphStore
+
     def item_store(subject):
         return LangGraphStore(memory, subject=lambda _: subject)
 
@@ -364,7 +377,10 @@ async def test_subjects_with_equal_names_keep_their_data(memory):
     assert sum(isinstance(it, InvalidRequest) for it in outcomes) == 1
 
 
+@pytest.mark.integration
 async def test_searches_see_one_version_of_a_document_while_writers_replace_it(memory, caplog):
+    from unanimity.contrib.langchain import LangChainStore
+
     def chunks(source, version):
         return [f"{source} version{version} part{number}" for number in range(3)]
 

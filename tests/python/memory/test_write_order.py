@@ -227,6 +227,7 @@ async def test_a_cancelled_write_gives_up_its_place(tmp_path):
         await until(has_no_locks)
 
 
+@pytest.mark.integration
 async def test_an_adapter_of_a_blocking_memory_keeps_the_order(tmp_path):
     from unanimity.contrib.langgraph import LangGraphStore
 
@@ -239,6 +240,7 @@ async def test_an_adapter_of_a_blocking_memory_keeps_the_order(tmp_path):
         await asyncio.to_thread(memory.close)
 
 
+@pytest.mark.integration
 async def test_a_deletion_by_metadata_follows_an_earlier_addition(tmp_path):
     from llama_index.core.schema import TextNode
 

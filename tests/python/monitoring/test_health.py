@@ -200,6 +200,7 @@ async def test_a_configured_server_is_probed_without_a_service(part, tmp_path):
         assert ("lock manager" if "lock_manager" in config else "event bus") in shown
 
 
+@pytest.mark.integration
 async def test_only_a_store_that_answers_is_healthy(monkeypatch):
     async def failing():
         return [it.name for it in await service._health.check()]

@@ -576,6 +576,7 @@ def test_nodes_of_a_graph_are_compared_and_erased(tmp_path: Path, falkor: str) -
     asyncio.run(work())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_allowed", [True, False])
 def test_older_versions_of_an_erased_object_are_deleted_or_named(
     is_allowed: bool, tmp_path: Path, s3: str

@@ -241,6 +241,7 @@ def outbox(dsn: str) -> Any:
     return use()
 
 
+@pytest.mark.integration
 @_POOLED
 @pytest.mark.parametrize(("use", "setting"), [(events, "event_bus.url"), (outbox, "serves_outbox")])
 def test_components_that_need_a_session_detect_the_pool_mode(

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
 from suite import ROOT, sized
+from suite_rules import integration_if
 from unanimity import CoordinationService, TransactionAborted, TransactionInDoubt
 from unanimity.stores import FileStore
 
@@ -37,6 +38,7 @@ KINDS: tuple[type[Place], ...] = (
     *(PostgresPlace, MariaDbPlace, RedisPlace, SqlitePlace, FilePlace, StagedPlace, MemoryPlace),
 )
 SUBJECTS = [subject for kind in KINDS for subject in kind.subjects]
+OPTIONAL = {*MariaDbPlace.subjects, *RedisPlace.subjects}
 TRIED = sized(gate=("missing column",), long=tuple(WAYS))
 PAGE = ROOT / "docs" / "internals" / "refusal-matrix.md"
 
@@ -165,61 +167,66 @@ def judge(cell: Cell, those: Told, shown: Shown, witness: set[str]) -> Iterator[
         yield f"{len(committed)} commits, and the counter says {shown.count}"
 
 
-@pytest.fixture(scope="module")
-def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Cell, list[str]]]:
+Results = dict[Cell, list[str]]
+Places = Callable[[str, Path, SmallDisk | None], list[Place]]
+
+
+def try_each_way(folders: pytest.TempPathFactory, places_of: Places) -> Results:
     """The problems by cell. Cells that cannot run on this machine are omitted."""
-    found: dict[Cell, list[str]] = {}
-    with (
-        PostgresCluster(max_prepared_transactions=300, max_connections="400") as postgres,
-        MariaDbServer("--max-connections=300") as mariadb,
-        RedisServer() as redis,
-    ):
-        for way in TRIED:
-            folder = tmp_path_factory.mktemp(way.replace(" ", "-"))
-            began = time.monotonic()
-            with small_disk(64) if way == "full disk" else contextlib.nullcontext(None) as disk:
-                if way == "full disk" and disk is None:
-                    continue
-                places = places_of(way, (postgres, mariadb, redis), folder, disk)
-                found.update(asyncio.run(Trial(way, places, folder / "witness", disk).run()))
-            print(f"{way}: {time.monotonic() - began:.1f} s")
-        yield found
+    found: Results = {}
+    for way in TRIED:
+        folder = folders.mktemp(way.replace(" ", "-"))
+        began = time.monotonic()
+        with small_disk(64) if way == "full disk" else contextlib.nullcontext(None) as disk:
+            if way == "full disk" and disk is None:
+                continue
+            (folder / "witness").mkdir()
+            places = places_of(way, disk.folder if disk else folder, disk)
+            places = [place for place in places if place.cells]
+            found.update(asyncio.run(Trial(way, places, folder / "witness", disk).run()))
+        print(f"{way}: {time.monotonic() - began:.1f} s")
+    return found
 
 
-def places_of(
-    way: str,
-    servers: tuple[PostgresCluster, MariaDbServer, RedisServer],
-    folder: Path,
-    disk: SmallDisk | None,
-) -> list[Place]:
-    """Return the places that this refusal applies to, on the small disk if there is one."""
-    postgres, mariadb, redis = servers
-    place = disk.folder if disk else folder
-    for made in (folder / "witness", place / "lite", place / "files", place / "staged"):
-        made.mkdir()
-    places: list[Place] = [
-        PostgresPlace(way, postgres, disk.room_for("pg", "postgres") if disk else None),
-        MariaDbPlace(way, mariadb, disk.room_for("my", "mysql") if disk else None),
-        RedisPlace(way, redis),
-        SqlitePlace(way, place / "lite"),
-        FilePlace(way, place / "files"),
-        StagedPlace(way, place / "staged"),
-        MemoryPlace(way, place),
-    ]
-    return [place for place in places if place.cells]
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
+    def places_of(way: str, folder: Path, disk: SmallDisk | None) -> list[Place]:
+        for name in ("lite", "files", "staged"):
+            (folder / name).mkdir()
+        return [
+            PostgresPlace(way, postgres, disk.room_for("pg", "postgres") if disk else None),
+            SqlitePlace(way, folder / "lite"),
+            FilePlace(way, folder / "files"),
+            StagedPlace(way, folder / "staged"),
+            MemoryPlace(way, folder),
+        ]
+
+    with PostgresCluster(max_prepared_transactions=300, max_connections="400") as postgres:
+        return try_each_way(tmp_path_factory, places_of)
+
+
+@pytest.fixture(scope="module")
+def optional_results(tmp_path_factory: pytest.TempPathFactory) -> Results:
+    def places_of(way: str, folder: Path, disk: SmallDisk | None) -> list[Place]:
+        room = disk.room_for("my", "mysql") if disk else None
+        return [MariaDbPlace(way, mariadb, room), RedisPlace(way, redis)]
+
+    with MariaDbServer("--max-connections=300") as mariadb, RedisServer() as redis:
+        return try_each_way(tmp_path_factory, places_of)
 
 
 def _rows() -> Iterator[Any]:
     for way in TRIED:
         for subject in SUBJECTS:
             if able(way, subject):
-                yield way, subject
+                yield integration_if(subject in OPTIONAL, way, subject)
 
 
 @pytest.mark.parametrize(("way", "subject"), list(_rows()))
 def test_all_or_none_and_the_next_is_served_after(
-    way: str, subject: str, results: dict[Cell, list[str]]
+    way: str, subject: str, request: pytest.FixtureRequest
 ) -> None:
+    results = request.getfixturevalue("optional_results" if subject in OPTIONAL else "results")
     mine = {cell: results[cell] for cell in results if (cell.way, cell.subject) == (way, subject)}
     if not mine:
         pytest.skip("platform: no file system can be mounted here")
@@ -228,7 +235,11 @@ def test_all_or_none_and_the_next_is_served_after(
         pytest.fail("\n".join(wrong), pytrace=False)
 
 
-def test_the_printed_table_is_the_one_that_was_proved(results: dict[Cell, list[str]]) -> None:
+@pytest.mark.integration
+def test_the_printed_table_is_the_one_that_was_proved(
+    results: Results, optional_results: Results
+) -> None:
+    results = results | optional_results
     page = printed(results)
     tried = {cell.way for cell in results}
     if os.environ.get("UPDATE_DOCS"):

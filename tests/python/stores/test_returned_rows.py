@@ -91,7 +91,7 @@ POSTGRES_VALUES = {
 }
 
 
-@pytest.mark.parametrize("is_pooled", [False, True])
+@pytest.mark.parametrize("is_pooled", [False, pytest.param(True, marks=pytest.mark.integration)])
 def test_postgres_returns_every_type_as_fetch_does(
     is_pooled: bool, postgres: PostgresCluster, request: pytest.FixtureRequest
 ) -> None:

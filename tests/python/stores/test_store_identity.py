@@ -8,11 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from suite_rules import integration_if
 from unanimity import TransactionAborted, UnanimityError
 from unanimity.stores import FileStore, RedisStore, SqliteStore
 
 
-@pytest.mark.parametrize("damage", ["file", "unreadable file", "row", "key", "key of a list"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        integration_if("key" in it, it)
+        for it in ("file", "unreadable file", "row", "key", "key of a list")
+    ],
+)
 async def test_a_damaged_identity_is_an_error(damage: str, make_service, tmp_path: Path, request):
     make, address = (SqliteStore if damage == "row" else FileStore), tmp_path / "data"
     if "key" in damage:

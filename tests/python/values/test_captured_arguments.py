@@ -30,6 +30,7 @@ from hypothesis import strategies as st
 
 import unanimity
 from suite import sized
+from suite_rules import integration_if
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -105,6 +106,7 @@ def methods_that_take_a_value():
     return found
 
 
+@pytest.mark.integration
 def test_every_public_method_that_takes_a_value_has_a_case_or_a_reason():
     found, covered = methods_that_take_a_value(), {it for names in CASES.values() for it in names}
     exempt = re.compile("|".join(EXEMPT.values()), re.VERBOSE)
@@ -514,7 +516,9 @@ async def adapters(folder):
         await asyncio.to_thread(facts.close)
 
 
-@pytest.mark.parametrize("scenario", CASES, ids=lambda it: it.__name__)
+@pytest.mark.parametrize(
+    "scenario", [integration_if(it in (outbox, adapters), it, id=it.__name__) for it in CASES]
+)
 async def test_neither_an_argument_nor_a_result_shares_state_with_what_is_stored(
     scenario, tmp_path
 ):

@@ -7,6 +7,7 @@ from types import ModuleType
 
 import pytest
 
+from suite_rules import integration_if
 from unanimity import CoordinationService
 from waiting import until
 
@@ -100,7 +101,7 @@ RELOADS = {
 
 
 @pytest.mark.parametrize("is_replayed", [False, True], ids=["live", "replayed"])
-@pytest.mark.parametrize("how", RELOADS)
+@pytest.mark.parametrize("how", [integration_if("autoreload" in it, it) for it in RELOADS])
 async def test_a_reload_changes_no_run(how, is_replayed, load, tmp_path):
     if how.startswith("imported"):
         # `receipt` must use the classes that the workflow sees.
@@ -151,7 +152,9 @@ async def unrecorded() -> list[bool]:
 
 
 @pytest.mark.parametrize("name", ["order", "unrecorded"])
-@pytest.mark.parametrize("how", ["class cell", "module", "autoreload"])
+@pytest.mark.parametrize(
+    "how", ["class cell", "module", pytest.param("autoreload", marks=pytest.mark.integration)]
+)
 async def test_values_from_before_a_reload_equal_those_after_it(how, name, load):
     shop = load("shop", CLASSES + STEPS + HOLDER)
     workflow, arguments = getattr(shop, name), [shop.receipt()] * (name == "order")

@@ -261,6 +261,7 @@ def test_any_failure_of_aiohttp_after_the_connect_leaves_a_request_in_doubt() ->
     assert not may_have_succeeded(error_of(by_aiohttp, None))
 
 
+@pytest.mark.integration
 def test_a_request_to_a_missing_unix_socket_is_not_in_doubt() -> None:
     import psycopg
     import redis

@@ -1229,6 +1229,7 @@ async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, 
         assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
 
 
+@pytest.mark.integration
 async def test_recognizing_a_closure_evaluates_no_proxy():
     from django.utils.functional import SimpleLazyObject
     from flask import request

@@ -35,6 +35,9 @@ _ROOM = 8 * 2**30
 
 _KEPT = ROOT / "target" / "tmp"
 
+forbidden: frozenset[str] = frozenset()
+"""The servers that the current test must not start."""
+
 
 def free_port() -> int:
     """Return an unused loopback port that will not be handed out again soon."""
@@ -71,6 +74,7 @@ def is_in_memory(folder: Path) -> bool:
 
 def server_folder(name: str) -> Path:
     """Make an empty folder for a server."""
+    assert name not in forbidden, f"`make test` has no {name}: use @pytest.mark.integration"
     place = os.environ.get(_IN_MEMORY)
     return Path(tempfile.mkdtemp(prefix=f"unanimity-{name}-", dir=place))
 
