@@ -5,9 +5,10 @@
 //! later ones, so that a request waits only in lock order.
 //!
 //! **Tokens.** The fencing token is the transaction id (zxid) of a change to the lock's node that
-//! was made when the grant was certain. That is the first write, if the container has not changed
-//! since. Otherwise it is a second write, which also proves that the node still exists. Transaction
-//! ids increase, so a later grant always has a higher token, even after an upgrade has jumped the
+//! was made when no conflicting lock could be granted before it any more. That is the first write,
+//! if the container has not changed since, or if others have held the same intent lock throughout.
+//! Otherwise it is a second write, which also proves that the node still exists. Transaction ids
+//! increase, so a later grant always has a higher token, even after an upgrade has jumped the
 //! queue. A batch has at most one lock of each resource, so tokens never repeat.
 //!
 //! Invariants: an error is never treated as a grant. While later locks of its request may have
@@ -16,6 +17,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::{join, try_join_all};
 use zookeeper_client::{
     CreateMode, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter,
 };
@@ -48,6 +50,17 @@ enum Purpose {
     Companion(usize),
     /// Writes a container, because only the result of a data write has the transaction id.
     Mark,
+}
+
+/// How a batch learns a lock's queue.
+enum Read {
+    /// By the read that directly follows the write, which also shows the container's last change.
+    Own { changed: Option<i64> },
+    /// By a read that it shares with the other requests for a busy intent lock. `earlier` was read
+    /// before the write.
+    Shared { earlier: Arc<Queue> },
+    /// By a read after the response, if at all.
+    Later,
 }
 
 pub(super) struct Batch<'a> {
@@ -85,14 +98,19 @@ impl<'a> Batch<'a> {
 
     /// Returns how many of the locks now have their tokens. If not all do, the next one has a node.
     pub(super) async fn request(&mut self, checks: &mut Checks) -> Result<usize, AttemptError> {
-        let (zxid, changes) = self.write_and_read(checks).await?;
+        let (zxid, reads) = self.write_and_read(checks).await?;
         let mut count = 0;
-        for (node, changed) in self.nodes.iter_mut().zip(changes) {
-            let is_certain = node.is_granted || changed.is_some_and(|changed| changed <= zxid);
+        for (node, read) in self.nodes.iter_mut().zip(reads) {
+            let mut is_certain = true;
             if !node.is_granted {
-                if changed.is_none() {
-                    node.read_queue(self.session).await?;
-                }
+                is_certain = match read {
+                    Read::Own { changed: Some(changed) } => changed <= zxid,
+                    Read::Shared { earlier } => node.queue.is_held_since(&earlier, node.mode),
+                    Read::Own { changed: None } | Read::Later => {
+                        node.read_queue(self.session).await?;
+                        false
+                    }
+                };
                 node.evaluate(self.session)?;
             }
             if !node.is_granted || node.lacks_companion() {
@@ -105,11 +123,11 @@ impl<'a> Batch<'a> {
         Ok(count)
     }
 
-    /// Returns the id of the write, and for each container that was read, that of its last change.
+    /// Returns the id of the write, and how each queue was read.
     async fn write_and_read(
         &mut self,
         checks: &mut Checks,
-    ) -> Result<(i64, Vec<Option<i64>>), AttemptError> {
+    ) -> Result<(i64, Vec<Read>), AttemptError> {
         let (server, session) = (self.server, self.session);
         let mut tries = 0;
         loop {
@@ -117,10 +135,12 @@ impl<'a> Batch<'a> {
             let (mut writer, mut reader) =
                 (session.client.new_multi_writer(), session.client.new_multi_reader());
             let purposes = self.compose(&mut writer, checks).map_err(attempt_error)?;
-            let is_read: Vec<bool> = (0..self.nodes.len()).map(|at| self.is_read(at)).collect();
-            for (node, _) in self.nodes.iter().zip(&is_read).filter(|(_, is_read)| **is_read) {
-                reader.add_get_children(&node.container).map_err(attempt_error)?;
-                reader.add_get_data(&node.container).map_err(attempt_error)?;
+            let mut reads: Vec<Read> = (0..self.nodes.len()).map(|at| self.read_for(at)).collect();
+            for (node, read) in self.nodes.iter().zip(&reads) {
+                if matches!(read, Read::Own { .. }) {
+                    reader.add_get_children(&node.container).map_err(attempt_error)?;
+                    reader.add_get_data(&node.container).map_err(attempt_error)?;
+                }
             }
             self.nodes.iter_mut().for_each(LockNode::doubt);
             let sent = Instant::now();
@@ -129,7 +149,12 @@ impl<'a> Batch<'a> {
                 containers::create_unknown(server, session, self.nodes).map_err(attempt_error)?;
                 (writer.commit(), reader.commit())
             };
-            let (index, error) = match writing.await {
+            // A session's requests are served in order, so these reads see the write.
+            let sharing = self.nodes.iter_mut().zip(&reads).filter_map(|(node, read)| {
+                matches!(read, Read::Shared { .. }).then(|| node.read_queue(session))
+            });
+            let (written, shared) = join(writing, try_join_all(sharing.collect::<Vec<_>>())).await;
+            let (index, error) = match written {
                 Ok(results) => {
                     session.record_contact(sent);
                     let zxid = self.record(&purposes, results)?;
@@ -137,7 +162,8 @@ impl<'a> Batch<'a> {
                         Ok(results) => results,
                         Err(error) => unless_transient(error).map(|()| Vec::new())?,
                     };
-                    return Ok((zxid, self.record_queues(&is_read, results)?));
+                    self.record_queues(&mut reads, results)?;
+                    return shared.map(|_| (zxid, reads));
                 }
                 Err(MultiWriteError::OperationFailed { index, source }) => (index, source),
                 Err(MultiWriteError::RequestFailed { source }) => {
@@ -162,11 +188,17 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Whether the batch reads this lock's queue itself. A long one is read once for all requests.
-    fn is_read(&self, at: usize) -> bool {
-        let node = &self.nodes[at];
-        let is_contended = self.is_last_contended && at + 1 == self.nodes.len();
-        !node.is_granted && !is_contended && !self.session.containers.is_long(&node.container)
+    /// A long queue is read once for all requests.
+    fn read_for(&self, at: usize) -> Read {
+        let (node, containers) = (&self.nodes[at], &self.session.containers);
+        if node.is_granted || self.is_last_contended && at + 1 == self.nodes.len() {
+            return Read::Later;
+        }
+        match containers.crowd(&node.container).filter(|_| node.mode.is_intent()) {
+            Some(earlier) => Read::Shared { earlier },
+            None if containers.is_long(&node.container) => Read::Later,
+            None => Read::Own { changed: None },
+        }
     }
 
     fn compose(
@@ -237,13 +269,13 @@ impl<'a> Batch<'a> {
     /// Sets the queues that were read. There are no results if the response was lost.
     fn record_queues(
         &mut self,
-        is_read: &[bool],
+        reads: &mut [Read],
         results: Vec<MultiReadResult>,
-    ) -> Result<Vec<Option<i64>>, AttemptError> {
-        let (mut results, mut changes) = (results.into_iter(), Vec::with_capacity(is_read.len()));
-        for (node, is_read) in self.nodes.iter_mut().zip(is_read) {
-            let pair = if *is_read { results.next().zip(results.next()) } else { None };
-            changes.push(match pair {
+    ) -> Result<(), AttemptError> {
+        let mut results = results.into_iter();
+        for (node, read) in self.nodes.iter_mut().zip(reads) {
+            let Read::Own { changed } = read else { continue };
+            *changed = match results.next().zip(results.next()) {
                 None => None,
                 Some((
                     MultiReadResult::Children { children },
@@ -256,9 +288,9 @@ impl<'a> Batch<'a> {
                     return Err(attempt_error(err));
                 }
                 Some(_) => return Err(unexpected("a read of another kind")),
-            });
+            };
         }
-        Ok(changes)
+        Ok(())
     }
 
     /// Gives tokens to those of the first `count` locks that lack one, and deletes all other nodes

@@ -5,7 +5,7 @@
 //! without a container, and the deletion of a container with nodes.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Mutex as AsyncMutex;
@@ -14,6 +14,7 @@ use zookeeper_client::{Client, CreateMode, Error, MultiReadResult, MultiWriteErr
 
 use super::lock_node::{AttemptError, LockNode, unless_transient};
 use super::options::Server;
+use super::queue::Queue;
 use super::session::{ErrorKind, Session};
 use super::snapshot::READS_MAX;
 use crate::base::sync::lock;
@@ -21,6 +22,8 @@ use crate::base::sync::lock;
 const KNOWN_MAX: usize = 100_000;
 /// A queue with more nodes is too expensive to read for each request.
 const LONG_QUEUE: usize = 400;
+/// With this many granted nodes, requests for intent locks share their reads.
+const CROWD: usize = 24;
 /// A container is deleted after it was unused for one to two of these intervals.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay between attempts to delete an exhausted container.
@@ -37,6 +40,8 @@ pub(super) struct Containers {
 
 struct Known {
     is_long: bool,
+    /// The last queue that was read, if it had many granted nodes.
+    crowd: Option<Arc<Queue>>,
     /// Whether it was used since the last sweep.
     is_recent: bool,
 }
@@ -51,15 +56,21 @@ impl Containers {
             return true;
         }
         if known.len() < KNOWN_MAX {
-            known.insert(container.to_owned(), Known { is_long: false, is_recent: true });
+            let new = Known { is_long: false, crowd: None, is_recent: true };
+            known.insert(container.to_owned(), new);
         }
         false
     }
 
-    pub(super) fn set_length(&self, container: &str, length: usize) {
+    pub(super) fn note_queue(&self, container: &str, queue: &Arc<Queue>) {
         if let Some(known) = lock(&self.known).get_mut(container) {
-            known.is_long = length > LONG_QUEUE;
+            known.is_long = queue.entries().len() > LONG_QUEUE;
+            known.crowd = (queue.granted() >= CROWD).then(|| Arc::clone(queue));
         }
+    }
+
+    pub(super) fn crowd(&self, container: &str) -> Option<Arc<Queue>> {
+        lock(&self.known).get(container)?.crowd.clone()
     }
 
     pub(super) fn is_long(&self, container: &str) -> bool {

@@ -181,7 +181,7 @@ impl LockNode {
     }
 
     pub(super) fn set_queue(&mut self, session: &Session, queue: Arc<Queue>) {
-        session.containers.set_length(&self.container, queue.entries().len());
+        session.containers.note_queue(&self.container, &queue);
         self.queue = queue;
     }
 

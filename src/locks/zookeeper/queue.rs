@@ -125,6 +125,16 @@ impl Queue {
         self.entries[index].name.companion_of().is_some() && !self.is_orphaned(index)
     }
 
+    /// Whether two requesters have held locks in this mode ever since an `earlier` read. If so, no
+    /// conflicting lock was granted in between. One is not enough, because it may upgrade.
+    pub(super) fn is_held_since(&self, earlier: &Self, mode: LockMode) -> bool {
+        let held = earlier.entries[..earlier.granted].iter().rev();
+        let mut holders = held
+            .filter(|it| it.name.mode == mode && self.index_of(&it.child).is_some())
+            .map(|it| &it.name.requester_hash);
+        holders.next().is_some_and(|first| holders.any(|other| other != first))
+    }
+
     fn conflicts(&self, index: usize, with: usize) -> bool {
         conflict(&self.entries[index].name, &self.entries[with].name)
     }

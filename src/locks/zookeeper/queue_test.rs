@@ -160,6 +160,21 @@ fn two_upgraders_wait_for_each_other() {
     assert_eq!((blockers(&queue, 2), blockers(&queue, 3)), (vec![1], vec![0, 1, 2]));
 }
 
+#[test]
+fn only_two_lasting_holders_of_a_mode_prove_that_nothing_came_between() {
+    let is_held_since = |earlier: &str, gone: &[usize]| {
+        let earlier = queue(earlier);
+        let children = earlier.entries().iter().enumerate().filter(|(at, _)| !gone.contains(at));
+        let later = Queue::of(children.map(|(_, entry)| entry.child.clone()));
+        later.is_held_since(&earlier, LockMode::IntentExclusive)
+    };
+    assert!(is_held_since("a:IX b:IX c:IX", &[2]));
+    assert!(!is_held_since("a:IX b:IX c:IX", &[0, 2]), "b may have upgraded");
+    assert!(!is_held_since("a:IX a:IX b:IX", &[2]));
+    assert!(!is_held_since("a:IS b:IS c:IX", &[2]), "a reader may have been granted");
+    assert!(!is_held_since("x:X a:IX b:IX", &[0]), "x may have got its token later");
+}
+
 #[derive(Clone, Default)]
 struct World {
     sequence: i32,

@@ -145,6 +145,23 @@ async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
     assert round(min(counts) / 10) <= LOCK_REQUESTS[manager]
 
 
+async def test_a_busy_intent_lock_needs_no_second_write_for_its_token(deployment):
+    async def burst(name):
+        await asyncio.gather(
+            *(it.locks.acquire_lock("facts", "intent_exclusive", f"{name}{n}") for n in range(count))
+        )
+
+    count, costs = 50, []
+    async with deployment("zookeeper") as it:
+        await burst("a")
+        for name in "bcd":
+            before = it.server.counts
+            await burst(name)
+            costs.append(it.server.counts.since(before).statements)
+    # One write each, and reads that they share.
+    assert min(costs) < 1.5 * count
+
+
 @pytest.mark.parametrize("manager", MANAGERS)
 async def test_a_request_in_a_block_confirms_the_lock_with_its_guard(manager, deployment):
     async with deployment(manager) as it, it.service.lock("job"):
