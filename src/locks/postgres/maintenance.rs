@@ -24,6 +24,8 @@ use crate::locks::{Deadlock, RequesterId};
 
 /// Coalesces a burst of new waits into one search.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// That delay grows to this limit while waits keep beginning, and none may close a cycle.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(80);
 /// The maximum number of cycles that one search resolves.
 const CYCLES_MAX: usize = 64;
 
@@ -48,6 +50,7 @@ struct Schedule {
     pace: Pace,
     /// The pause that the last search has earned.
     search_pause: Duration,
+    batch_delay: Duration,
 }
 
 fn is_due(last: Option<Instant>, every: Duration) -> bool {
@@ -58,14 +61,23 @@ fn is_due(last: Option<Instant>, every: Duration) -> bool {
 pub(super) async fn run(inner: Arc<Inner>) {
     let demand = Demand::default();
     let mut own: Option<Arc<Connection>> = None;
-    let (pace, search_pause) = (Pace::new(PAUSE_FACTOR), Duration::ZERO);
-    let mut schedule =
-        Schedule { swept: None, swept_fully: None, detected: None, pace, search_pause };
+    let mut schedule = Schedule {
+        swept: None,
+        swept_fully: None,
+        detected: None,
+        pace: Pace::new(PAUSE_FACTOR),
+        search_pause: Duration::ZERO,
+        batch_delay: BATCH_DELAY,
+    };
     let mut pause = BATCH_DELAY;
     while !inner.is_stopping() {
+        // The delay counts from the previous pass, so that a wait after a quiet time has the least.
+        let earliest = Instant::now() + schedule.batch_delay.min(pause);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = inner.wait_began.notified() => tokio::time::sleep(BATCH_DELAY).await,
+            () = inner.wait_began.notified() => {
+                tokio::time::sleep_until(earliest.max(Instant::now() + BATCH_DELAY).into()).await;
+            }
             () = inner.stopping() => return,
         }
         pause = inner.options.detection_interval;
@@ -113,13 +125,16 @@ async fn run_due(
         schedule.swept_fully = if is_full { schedule.swept } else { schedule.swept_fully };
     }
     let candidates = std::mem::take(&mut inner.state().wire.candidates);
+    schedule.batch_delay = BATCH_DELAY_MAX.min(schedule.batch_delay * 2);
     if inner.options.detects {
+        let is_suspected = may_close_cycle(inner, connection, &candidates).await?;
+        if is_suspected || candidates.is_empty() {
+            schedule.batch_delay = BATCH_DELAY;
+        }
         // The cost of a full search grows with the number of waiters, so it is limited to a small
         // fraction of the time. It finds cycles that the per-wait checks miss.
         let pause = interval.max(schedule.search_pause);
-        if has_waiting && is_due(schedule.detected, pause)
-            || may_close_cycle(inner, connection, &candidates).await?
-        {
+        if is_suspected || has_waiting && is_due(schedule.detected, pause) {
             let began = Instant::now();
             detect(inner, connection, session).await?;
             schedule.detected = Some(Instant::now());

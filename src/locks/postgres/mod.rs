@@ -3,9 +3,10 @@
 //! The locking rules run in the database, next to the data (`db/migrations/postgres`): the
 //! transaction that unblocks a waiting request also grants it. `shared` ties this process's
 //! requests and locks to a session. Each `worker` sends `command`s from the `queue` on one
-//! connection, `response` applies the results, and `query` performs reads. `session` receives grant
-//! notifications, and `heartbeat` keeps the session alive. `maintenance` cleans up dead sessions
-//! and detects deadlocks. `connection` opens connections.
+//! connection, `response` applies the results, and `query` performs reads. `release_delay` lets a
+//! release travel with the next request. `session` receives grant notifications, and `heartbeat`
+//! keeps the session alive. `maintenance` cleans up dead sessions and detects deadlocks.
+//! `connection` opens connections.
 //!
 //! Invariants: the rows are the source of truth for lock ownership. A holder loses a lock by its
 //! own clock before another requester can be granted that lock.
@@ -19,6 +20,7 @@ mod heartbeat;
 mod maintenance;
 mod query;
 mod queue;
+mod release_delay;
 mod response;
 mod session;
 mod shared;
@@ -150,7 +152,7 @@ impl PostgresLockManager {
             return kind.fail(LockError::Closed);
         }
         self.start();
-        self.inner.enqueue(resource.cloned(), Command::query(kind), false);
+        self.inner.enqueue(resource.cloned(), Command::query(kind), None);
     }
 }
 
@@ -268,7 +270,7 @@ impl LockManager for PostgresLockManager {
         self.inner.queue.together(|| {
             wait = self.acquire_many(requests, reply);
             if let Some((resource, confirmation)) = confirmation {
-                self.inner.enqueue(Some(resource), Command::Confirm(confirmation), false);
+                self.inner.enqueue(Some(resource), Command::Confirm(confirmation), None);
             }
         });
         wait

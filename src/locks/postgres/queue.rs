@@ -19,8 +19,6 @@ use crate::locks::ResourceId;
 /// has 64 entries per connection by default.
 pub(super) const RESOURCES_MAX: usize = 64;
 const COMMANDS_MAX: usize = 512;
-/// How long a command that is not urgent waits for a batch that it can join.
-const LAZY_WAIT: Duration = Duration::from_millis(20);
 
 pub(super) struct CommandQueue {
     state: Mutex<QueueState>,
@@ -63,8 +61,14 @@ impl CommandQueue {
         Self { state, wakes: (0..workers).map(|_| Notify::new()).collect() }
     }
 
-    pub(super) fn push(&self, resource: Option<ResourceId>, command: Command, is_lazy: bool) {
-        let lazy_until = is_lazy.then(|| Instant::now() + LAZY_WAIT);
+    /// With a `delay`, the command waits that long for a batch that it can join.
+    pub(super) fn push(
+        &self,
+        resource: Option<ResourceId>,
+        command: Command,
+        delay: Option<Duration>,
+    ) {
+        let lazy_until = delay.map(|delay| Instant::now() + delay);
         let mut state = lock(&self.state);
         state.queued.push_back(Queued { resource, command, lazy_until });
         self.wake(&mut state);
@@ -104,7 +108,7 @@ impl CommandQueue {
                 if first.is_some() && state.queued.iter().any(is_urgent) {
                     return;
                 }
-                first.and_then(|first| first.lazy_until)
+                first.and_then(|_| state.queued.iter().filter_map(|it| it.lazy_until).min())
             };
             let woken = self.wakes[worker].notified();
             match lazy_until {

@@ -16,6 +16,7 @@ use super::PostgresLockOptions;
 use super::command::Command;
 use super::connection::{Connection, QueryError};
 use super::queue::{CommandQueue, RESOURCES_MAX};
+use super::release_delay::{GUARD_DELAY, ReleaseDelay};
 use crate::base::sync::lock;
 use crate::db::postgres::Server;
 use crate::locks::acquire_many::SingleLocks;
@@ -176,14 +177,19 @@ impl Inner {
     }
 
     /// Queues a command. `None` means that it may concern any resource.
-    pub(super) fn enqueue(&self, resource: Option<ResourceId>, command: Command, is_lazy: bool) {
-        self.queue.push(resource, command, is_lazy);
+    pub(super) fn enqueue(
+        &self,
+        resource: Option<ResourceId>,
+        command: Command,
+        delay: Option<Duration>,
+    ) {
+        self.queue.push(resource, command, delay);
         self.commands.fetch_add(1, Ordering::Relaxed);
         self.is_used.notify_one();
     }
 
-    /// Queues a release. With `may_delay`, that of a guard waits for the next statement, because a
-    /// guard blocks nobody.
+    /// Queues a release. With `may_delay`, that of a guard or of a coordination's lock may wait for
+    /// the next statement.
     pub(super) fn release(
         &self,
         (lock_id, requester): (&LockId, &RequesterId),
@@ -193,13 +199,18 @@ impl Inner {
         if self.is_closing() {
             return reply.send(Err(LockError::Closed));
         }
-        let may_be_held = self.state().client.begin_release(self.now(), lock_id, requester);
+        let mut state = self.state();
+        let held = state.client.lock(lock_id);
+        let is_of_coordination = held.is_some_and(|held| held.request.coordination.is_some());
+        let delay = is_of_coordination.then(|| state.wire.release_delay.released(Instant::now()));
+        let may_be_held = state.client.begin_release(self.now(), lock_id, requester);
+        drop(state);
         let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
             return reply.send(Ok(false));
         };
         let command = Command::release(lock_id.clone(), requester.clone(), Some(reply));
-        let is_lazy = may_delay && is_guard(resource.as_str());
-        self.enqueue(Some(resource), command, is_lazy);
+        let delay = if is_guard(resource.as_str()) { Some(GUARD_DELAY) } else { delay.flatten() };
+        self.enqueue(Some(resource), command, delay.filter(|_| may_delay));
     }
 
     /// Records why a statement failed. `session` is the session that the statement used, if any.
@@ -288,6 +299,7 @@ impl Inner {
             state.wire.candidates.extend(requester);
         }
         let State { client, wire, .. } = state;
+        wire.release_delay.waited(Instant::now());
         if wire.contended.len() >= 2 * wire.contended_live.max(64) {
             wire.contended.retain(|_, wait| client.wait(*wait).is_some());
             wire.contended_live = wire.contended.len();
@@ -339,7 +351,7 @@ impl Wire for Inner {
             lock_client::Command::Release(..) if self.is_closing() => return,
             lock_client::Command::Release(id, requester) => Command::release(id, requester, None),
         };
-        self.enqueue(Some(resource.clone()), command, false);
+        self.enqueue(Some(resource.clone()), command, None);
     }
 
     fn tick(&self) -> Option<Timestamp> {
@@ -365,7 +377,8 @@ impl SingleLocks for Inner {
     }
 
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        self.step(|State { client, .. }| {
+        self.step(|State { client, wire, .. }| {
+            wire.release_delay.requested(Instant::now());
             let wait = client.begin(self.now(), request, reply);
             wait.inspect(|wait| client.submit(*wait)).unwrap_or(NO_WAIT)
         })
@@ -419,6 +432,7 @@ pub(super) struct Sessions {
     contended: HashMap<ResourceId, WaitId>,
     /// The size of that map when it was last pruned.
     contended_live: usize,
+    release_delay: ReleaseDelay,
 }
 
 impl Sessions {
