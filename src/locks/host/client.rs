@@ -51,7 +51,7 @@ enum Role {
 }
 
 struct ServerConnection {
-    out: mpsc::UnboundedSender<ClientMessage>,
+    out: mpsc::UnboundedSender<Vec<ClientMessage>>,
     /// The process id of the server.
     process: u32,
 }
@@ -77,6 +77,8 @@ struct ClientState {
     role: Role,
     pending: BTreeMap<u64, PendingOperation>,
     unsent: BTreeSet<u64>,
+    /// The number of callers that are adding operations which belong together.
+    pauses: usize,
     /// The operations that have failed for their callers, but that the server may still run.
     overdue: BTreeSet<u64>,
     held: BTreeMap<LockId, HeldLock>,
@@ -195,6 +197,15 @@ impl SharedClient {
         number
     }
 
+    /// Sends the operations that `work` submits with one write.
+    pub(super) fn together(&self, work: impl FnOnce()) {
+        self.lock().pauses += 1;
+        work();
+        let mut state = self.lock();
+        state.pauses -= 1;
+        state.send_unsent();
+    }
+
     /// Submits an operation to this process's table, where locks granted by an earlier server may
     /// have different ids.
     fn submit_here(
@@ -230,7 +241,7 @@ impl SharedClient {
                 server.cancel(&self.own_requests, number);
             }
             Role::Client(Some(connection)) if !state.unsent.contains(&number) => {
-                let _ = connection.out.send(ClientMessage::Cancel { number });
+                let _ = connection.out.send(vec![ClientMessage::Cancel { number }]);
                 if let Some(pending) = state.pending.get_mut(&number) {
                     (pending.due, pending.is_cancelled) = (Some(Instant::now()), true);
                 }
@@ -311,7 +322,7 @@ impl SharedClient {
         match (&pending.operation, &answer, &state.role) {
             (_, Ok(Output::Granted(grants)), Role::Client(Some(connection))) if is_late => {
                 let lock_ids = grants.iter().map(|grant| grant.lock_id.clone()).collect();
-                let _ = connection.out.send(ClientMessage::GiveBack { lock_ids });
+                let _ = connection.out.send(vec![ClientMessage::GiveBack { lock_ids }]);
             }
             // The caller knows only the old id.
             (Operation::Downgrade { lock_id, .. }, Ok(Output::Changed(Some(new))), _)
@@ -359,7 +370,7 @@ impl SharedClient {
             it.is_cancelled =
                 !matches!(it.operation, Operation::Release { .. } | Operation::ReleaseAll { .. });
             if let Some(connection) = connection.as_ref().filter(|_| !unsent.contains(&number)) {
-                let _ = connection.out.send(ClientMessage::Cancel { number });
+                let _ = connection.out.send(vec![ClientMessage::Cancel { number }]);
                 overdue.insert(number);
             }
             !it.is_cancelled || overdue.contains(&number)
@@ -420,13 +431,18 @@ impl ClientState {
     /// could form a deadlock with its requester's next request.
     fn send_unsent(&mut self) {
         let Role::Client(Some(connection)) = &self.role else { return };
+        let mut messages = Vec::new();
         while self.overdue.is_empty()
+            && self.pauses == 0
             && let Some(number) = self.unsent.pop_first()
         {
             let Some(pending) = self.pending.get(&number) else { continue };
             let operation = self.with_server_ids(pending.operation.clone());
-            // If the message is lost, the operation is resent on the next connection.
-            let _ = connection.out.send(ClientMessage::Operation { number, operation });
+            messages.push(ClientMessage::Operation { number, operation });
+        }
+        if !messages.is_empty() {
+            // If they are lost, the operations are resent on the next connection.
+            let _ = connection.out.send(messages);
         }
     }
 
@@ -619,15 +635,15 @@ async fn run_connection(
 
 impl SharedClient {
     /// Sends the hello message. Returns the ids of the locks that it lists, in order.
-    fn send_hello(&self, out: &mpsc::UnboundedSender<ClientMessage>) -> Vec<LockId> {
+    fn send_hello(&self, out: &mpsc::UnboundedSender<Vec<ClientMessage>>) -> Vec<LockId> {
         let state = self.lock();
         let (ids, held) =
             state.held.iter().map(|(id, held)| (id.clone(), held.restore_request())).unzip();
-        let _ = out.send(ClientMessage::Hello {
+        let _ = out.send(vec![ClientMessage::Hello {
             version: VERSION,
             process: self.process.clone(),
             held,
-        });
+        }]);
         ids
     }
 

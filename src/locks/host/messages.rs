@@ -106,8 +106,31 @@ pub(super) enum ServerMessage {
 
 const WRITE_BATCH_BYTES: usize = 64 << 10;
 
+/// What is written to the socket in one piece.
+pub(super) trait Lines {
+    fn write(&self, bytes: &mut Vec<u8>) -> serde_json::Result<()>;
+}
+
+impl Lines for ServerMessage {
+    fn write(&self, bytes: &mut Vec<u8>) -> serde_json::Result<()> {
+        write_line(self, bytes)
+    }
+}
+
+impl Lines for Vec<ClientMessage> {
+    fn write(&self, bytes: &mut Vec<u8>) -> serde_json::Result<()> {
+        self.iter().try_for_each(|message| write_line(message, bytes))
+    }
+}
+
+fn write_line(message: &impl Serialize, bytes: &mut Vec<u8>) -> serde_json::Result<()> {
+    serde_json::to_writer(&mut *bytes, message)?;
+    bytes.push(b'\n');
+    Ok(())
+}
+
 /// Writes messages from a channel until the channel or the connection closes.
-pub(super) async fn write_messages<T: Serialize>(
+pub(super) async fn write_messages<T: Lines>(
     mut out: LocalWriteHalf<'_>,
     messages: &mut UnboundedReceiver<T>,
 ) {
@@ -115,10 +138,9 @@ pub(super) async fn write_messages<T: Serialize>(
     while let Some(message) = messages.recv().await {
         let mut next = Some(message);
         while let Some(message) = next {
-            if serde_json::to_writer(&mut bytes, &message).is_err() {
+            if message.write(&mut bytes).is_err() {
                 return;
             }
-            bytes.push(b'\n');
             next = if bytes.len() < WRITE_BATCH_BYTES { messages.try_recv().ok() } else { None };
         }
         if out.write_all(&bytes).await.is_err() {

@@ -126,6 +126,17 @@ impl LockManager for HostLockManager {
         self.submit(Operation::Release { lock_id, requester }, reply, boolean);
     }
 
+    fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
+        if let Some(server) = self.shared.table() {
+            return server.local.release_many(requester, locks);
+        }
+        self.shared.together(|| {
+            for (lock_id, reply) in locks {
+                self.release(&lock_id, requester, reply);
+            }
+        });
+    }
+
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
         let requester = requester.clone();
         self.submit(Operation::ReleaseAll { requester }, reply, |output| match output {
