@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from .projection_check import PositionChecks
 
 _MISSING = "__unanimity_missing__"
+_RETURNS_COROUTINE = "__unanimity_returns_coroutine__"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
@@ -510,12 +511,14 @@ def _looked_up(store: object, name: str) -> Callable[..., Any] | None:
     run = in_step_thread if name in _STEP_METHODS else in_thread
     known = getattr(first, "__func__", first)
 
-    async def call(*arguments: Any) -> Any:
+    # Returns the method's own coroutine: a second one would slow down every transaction.
+    def call(*arguments: Any) -> Any:
         method = getattr(store, name)
         if getattr(method, "__func__", method) is known or is_async(method):
-            return await method(*arguments)
-        return await run(method, *arguments)
+            return method(*arguments)
+        return run(method, *arguments)
 
+    setattr(call, _RETURNS_COROUTINE, True)
     return call
 
 
@@ -523,7 +526,7 @@ def is_async(method: Callable[..., Any] | None) -> bool:
     """Whether a call returns a coroutine, which must run on the event loop."""
     if method is None:
         return False
-    if inspect.iscoroutinefunction(method):
+    if inspect.iscoroutinefunction(method) or getattr(method, _RETURNS_COROUTINE, None) is True:
         return True
     if inspect.isfunction(method) or inspect.ismethod(method):
         return False
