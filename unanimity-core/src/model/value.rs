@@ -23,6 +23,7 @@ mod plain_json;
 mod typed;
 
 pub use floats::Floats;
+pub use packed::FLOATS_MIN;
 pub use typed::Typed;
 
 /// A string or key. Short ones need no allocation.

@@ -31,6 +31,8 @@ pub(crate) struct Budget {
     /// The total cost of the Python calls in this chunk.
     calls: usize,
     kind: Kind,
+    /// Whether long lists of floats are packed, as in the history of a run.
+    pub(crate) packs_floats: bool,
 }
 
 enum Kind {
@@ -45,17 +47,23 @@ enum Kind {
 impl Budget {
     /// For small values, or when no other thread can convert them.
     pub(crate) fn unlimited() -> Self {
-        Self { remaining: usize::MAX, texts: 0, calls: 0, kind: Kind::Unlimited }
+        Self {
+            remaining: usize::MAX,
+            texts: 0,
+            calls: 0,
+            kind: Kind::Unlimited,
+            packs_floats: false,
+        }
     }
 
     /// For the event loop's thread.
     pub(crate) fn one_chunk() -> Self {
-        Self { remaining: CHUNK, texts: 0, calls: 0, kind: Kind::One }
+        Self { remaining: CHUNK, kind: Kind::One, ..Self::unlimited() }
     }
 
     /// For a separate thread. `bytes_max` is the journal's size limit.
     pub(crate) fn in_chunks(bytes_max: usize) -> Self {
-        Self { remaining: CHUNK, texts: 0, calls: 0, kind: Kind::Many { bytes: 0, bytes_max } }
+        Self { kind: Kind::Many { bytes: 0, bytes_max }, ..Self::one_chunk() }
     }
 
     /// How many more bytes of JSON are allowed, if there is a limit.

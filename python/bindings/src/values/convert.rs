@@ -12,7 +12,7 @@ use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple,
 };
 use unanimity::model::ids::hex;
-use unanimity::model::value::{Entry, Text, Typed, Value};
+use unanimity::model::value::{Entry, FLOATS_MIN, Text, Typed, Value};
 
 use crate::errors;
 use crate::once::{OnceCell, intern};
@@ -137,6 +137,9 @@ fn value_at(
         return map_of(dict, depth, budget);
     }
     if let Ok(list) = object.cast_exact::<PyList>() {
+        if let Some(packed) = budget.packs_floats.then(|| packed_list(list)).flatten() {
+            return Ok(packed);
+        }
         return items_of(list.as_any(), depth + 1, budget).map(Value::List);
     }
     if let Ok(bytes) = object.cast_exact::<PyBytes>() {
@@ -147,6 +150,18 @@ fn value_at(
         return Ok(Typed::new("tuple", Value::List(items)).into());
     }
     other_at(object, depth, budget)
+}
+
+fn packed_list(list: &Bound<'_, PyList>) -> Option<Value> {
+    if list.len() < FLOATS_MIN || !list.get_item(0).ok()?.is_exact_instance_of::<PyFloat>() {
+        return None;
+    }
+    // The items of a tuple can be borrowed, which saves two calls for each.
+    let (items, mut numbers) = (list.to_tuple(), Vec::with_capacity(list.len()));
+    for item in items.iter_borrowed() {
+        numbers.push(item.cast_exact::<PyFloat>().ok()?.value());
+    }
+    Value::packed_for_run(&numbers)
 }
 
 fn check_depth(depth: usize) -> Result<(), BadValue> {
@@ -266,7 +281,10 @@ fn other_at(
     }
     let (tag, plain): (Option<String>, Bound<'_, PyAny>) = encoded.extract()?;
     let Some(tag) = tag else { return value_at(&plain, depth + 1, budget) };
+    // The items of a set must be sorted first.
+    let packs_floats = std::mem::take(&mut budget.packs_floats);
     let mut value = value_at(&plain, depth + TYPED_DEPTH, budget)?;
+    budget.packs_floats = packs_floats;
     if let ("set" | "frozenset", Value::List(items)) = (tag.as_str(), &mut value) {
         // A set's iteration order differs between processes, so sort it.
         items.sort_by_cached_key(Value::to_json);

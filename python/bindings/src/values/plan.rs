@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PySet, PyString, PyTuple};
+use unanimity::model::value::FLOATS_MIN;
 
 use crate::once::intern;
 use crate::values::convert::Class;
@@ -84,6 +85,15 @@ fn rule_of<'py>(plan: &Object<'py>, key: &Object<'py>) -> PyResult<Option<(u8, R
     let Ok(rule) = found.cast_into::<PyTuple>() else { return Ok(None) };
     let action: u8 = rule.get_borrowed_item(0)?.extract()?;
     Ok(Some((action, rule)))
+}
+
+/// Whether all items have one class, which their plan keeps.
+fn are_kept<'py>(list: &Bound<'py, PyList>, rule: &Rule<'py>) -> PyResult<bool> {
+    let class = list.get_item(0)?.get_type();
+    let is_kept = matches!(rule_of(&rule.get_item(1)?, class.as_any())?, Some((KEEP, _)));
+    // The items of a tuple can be borrowed, which saves two calls for each.
+    Ok(is_kept
+        && list.to_tuple().iter_borrowed().all(|it| it.get_type_ptr() == class.as_type_ptr()))
 }
 
 impl Pass {
@@ -170,6 +180,10 @@ impl Pass {
             None => value.cast::<PyList>()?.get_slice(0, length),
         };
         let (last, mut kept_class) = (rule.len() - 1, None);
+        if last == 1 && length >= FLOATS_MIN && tuple.is_none() && are_kept(&copy, rule)? {
+            self.parts += 1;
+            return Ok(Some(copy.into_any()));
+        }
         for (index, item) in copy.iter().enumerate() {
             if kept_class == Some(item.get_type_ptr()) {
                 continue;

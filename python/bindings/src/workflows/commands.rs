@@ -11,7 +11,7 @@ use unanimity::protocol::workflow::{Command, Delivery, NewCall};
 use super::activation::{policy_of, texts};
 use super::streams::VALUE_BYTES_MAX;
 use super::task::Task;
-use super::values::{recordable, text_of};
+use super::values::{packed, recordable, text_of};
 
 /// Smaller arguments cost little to convert back.
 const KEPT_BYTES_MIN: usize = 4 << 10;
@@ -81,7 +81,9 @@ impl Commands {
     ) -> PyResult<()> {
         let policy = policy_of(policy)?;
         let what = format!("input of {}()", policy.target.name);
-        let arguments = Arc::new(recordable(arguments, &what, self.bytes_max)?);
+        // A rerun compares the arguments with those of its original, which it has unpacked.
+        let convert = if place_in_rerun.is_some() { recordable } else { packed };
+        let arguments = Arc::new(convert(arguments, &what, self.bytes_max)?);
         let mut call = NewCall::new(path.into(), policy, arguments);
         call.undoing =
             undoing.map(|it| recordable(it, "compensation", self.bytes_max)).transpose()?;

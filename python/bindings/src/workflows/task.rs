@@ -7,7 +7,7 @@ use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
 
 use super::activation::policy_of;
 use super::values::{
-    completion_of, delay_of, json_error, lossy, message_of, recordable, traceback_of,
+    completion_with, delay_of, json_error, lossy, message_of, packed, recordable, traceback_of,
 };
 use super::worker::ReplyOnce;
 use crate::values::convert::from_value;
@@ -175,7 +175,7 @@ impl Task {
         bytes_max: usize,
         at: Option<i64>,
     ) -> PyResult<()> {
-        let completion = completion_of(outcome, bytes_max)?;
+        let completion = completion_with(packed, outcome, bytes_max)?;
         self.reply.respond(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
     }
 

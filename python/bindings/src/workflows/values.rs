@@ -16,7 +16,8 @@ use unanimity::model::workflow::traceback::Traceback;
 
 use crate::errors;
 use crate::once::intern;
-use crate::values::convert::{from_value, value_or};
+use crate::values::budget::Budget;
+use crate::values::convert::{from_value, value_or, value_within};
 
 /// The topic that cancels a run. It is also the id of every cancellation.
 pub(super) const CANCEL_TOPIC: &str = unanimity::model::workflow::run::CANCEL_ID;
@@ -26,6 +27,9 @@ pub(super) const RETRY_TOPIC: &str = "unanimity.retry";
 pub(super) const COMPACT_TOPIC: &str = "unanimity.compact";
 /// The longest delay between two attempts.
 const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// How many times the bound on a list's JSON exceeds that of its packed form.
+const PACKING_RATIO_MAX: usize = 5;
 
 /// Converts the delay before an attempt.
 pub(super) fn delay_of(seconds: f64) -> Duration {
@@ -40,15 +44,37 @@ pub(super) fn recordable(
 ) -> PyResult<Value> {
     let invalid = |message| errors::invalid(object.py(), message);
     let value = value_or(object, what, invalid)?;
+    within_limit(object.py(), value, what, bytes_max)
+}
+
+fn within_limit(py: Python<'_>, value: Value, what: &str, bytes_max: usize) -> PyResult<Value> {
     match value.json_size_over(bytes_max) {
         None => Ok(value),
-        Some(bytes) => Err(invalid(format!(
-            "the {what} is {} MiB, but the journal's limit for it is {} MiB; store large content \
-             elsewhere and pass a reference to it",
-            bytes.div_ceil(1 << 20),
-            bytes_max >> 20
-        ))),
+        Some(bytes) => Err(errors::invalid(
+            py,
+            format!(
+                "the {what} is {} MiB, but the journal's limit for it is {} MiB; store large \
+                 content elsewhere and pass a reference to it",
+                bytes.div_ceil(1 << 20),
+                bytes_max >> 20
+            ),
+        )),
     }
+}
+
+/// Like [`recordable`], for the arguments or the result of a call. It packs long lists of floats,
+/// which saves the machine many passes over their items.
+pub(super) fn packed(object: &Bound<'_, PyAny>, what: &str, bytes_max: usize) -> PyResult<Value> {
+    let mut budget = Budget::unlimited();
+    budget.packs_floats = true;
+    let value = value_within(object, &mut budget)
+        .map_err(|bad| bad.into_error(what, |message| errors::invalid(object.py(), message)))?;
+    // The limit applies to the text, which an older process may need.
+    if value.json_size_bound() <= bytes_max / PACKING_RATIO_MAX {
+        return Ok(value);
+    }
+    let unpacked = if value.has_packed() { value.unpacked().into_owned() } else { value };
+    within_limit(object.py(), unpacked, what, bytes_max)
 }
 
 pub(super) fn json_error(error: serde_json::Error) -> PyErr {
@@ -80,9 +106,18 @@ pub(super) fn message_of(error: &Value) -> String {
 }
 
 pub(super) fn completion_of(outcome: &Bound<'_, PyAny>, bytes_max: usize) -> PyResult<Completion> {
+    completion_with(recordable, outcome, bytes_max)
+}
+
+/// Like [`completion_of`], with a conversion for the result.
+pub(super) fn completion_with(
+    convert: fn(&Bound<'_, PyAny>, &str, usize) -> PyResult<Value>,
+    outcome: &Bound<'_, PyAny>,
+    bytes_max: usize,
+) -> PyResult<Completion> {
     let (py, outcome) = (outcome.py(), outcome.cast::<PyDict>()?);
     if let Some(value) = outcome.get_item(intern!(py, "value"))? {
-        return Ok(Completion::Returned(recordable(&value, "result", bytes_max)?));
+        return Ok(Completion::Returned(convert(&value, "result", bytes_max)?));
     }
     if let Some(error) = outcome.get_item("error")? {
         let error = recordable(&error, "error", bytes_max)?;

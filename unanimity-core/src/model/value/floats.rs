@@ -57,8 +57,8 @@ impl Value {
         if numbers.iter().copied().all(is_single) {
             return Typed::new("floats:f4", singles(numbers)).into();
         }
-        let bytes = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
-        Typed::new("floats:f8", Self::Bytes(bytes)).into()
+        let bytes: Vec<_> = numbers.iter().map(|number| number.to_le_bytes()).collect();
+        Typed::new("floats:f8", Self::Bytes(bytes.into_flattened())).into()
     }
 
     /// Packs each long list of floats in this value. With `may_round`, finite numbers take four
@@ -105,7 +105,8 @@ fn is_single(number: f64) -> bool {
 }
 
 fn singles(numbers: &[f64]) -> Value {
-    Value::Bytes(numbers.iter().flat_map(|number| single(*number).to_le_bytes()).collect())
+    let bytes: Vec<_> = numbers.iter().map(|number| single(*number).to_le_bytes()).collect();
+    Value::Bytes(bytes.into_flattened())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::{Floats, Typed, Value};
 /// It has the form of the Python package's tags.
 const TAG: &str = r#"py1:["floats",[],[],0]"#;
 /// A list of this length is a shared value of its run even when it is packed.
-const FLOATS_MIN: usize = 128;
+pub const FLOATS_MIN: usize = 128;
 /// The number of floats from which the length of a list's text is estimated.
 const SAMPLES: usize = 16;
 
@@ -20,8 +20,8 @@ impl Value {
         let pack = |found: bool, part: &mut Self| part.pack_for_run() || found;
         match self {
             Self::List(items) => match packed(items) {
-                Some(floats) => {
-                    *self = Typed::new(TAG, floats).into();
+                Some(packed) => {
+                    *self = packed;
                     true
                 }
                 None => items.iter_mut().fold(false, pack),
@@ -30,6 +30,24 @@ impl Value {
             Self::Typed(typed) => typed.value.pack_for_run(),
             _ => false,
         }
+    }
+
+    /// What [`Self::pack_for_run`] makes of a list of these floats, unless it leaves it as it is.
+    pub fn packed_for_run(numbers: &[f64]) -> Option<Self> {
+        if numbers.len() < FLOATS_MIN {
+            return None;
+        }
+        let packed = Self::from_floats(numbers);
+        // Zeros and rounded numbers are shorter as text, by which limits are measured.
+        let sample = (0..SAMPLES).map(|it| numbers[it * (numbers.len() - 1) / (SAMPLES - 1)]);
+        let sample = Self::List(sample.map(Self::Float).collect());
+        let text_bytes = sample.to_json().len() * numbers.len() / SAMPLES;
+        (packed.weight() / 3 * 4 < text_bytes).then(|| Typed::new(TAG, packed).into())
+    }
+
+    /// The items, if this is a packed list.
+    pub fn packed_floats(&self) -> Option<Floats<'_>> {
+        if let Self::Typed(typed) = self { typed.packed_floats() } else { None }
     }
 
     /// Whether the value contains a packed list.
@@ -76,9 +94,5 @@ fn packed(items: &[Value]) -> Option<Value> {
         return None;
     }
     let float = |item: &Value| if let Value::Float(number) = item { Some(*number) } else { None };
-    let packed = Value::from_floats(&items.iter().map(float).collect::<Option<Vec<_>>>()?);
-    // Zeros and rounded numbers are shorter as text, by which the limits of values are measured.
-    let sample = (0..SAMPLES).map(|it| items[it * (items.len() - 1) / (SAMPLES - 1)].clone());
-    let text_bytes = Value::List(sample.collect()).to_json().len() * items.len() / SAMPLES;
-    (packed.weight() / 3 * 4 < text_bytes).then_some(packed)
+    Value::packed_for_run(&items.iter().map(float).collect::<Option<Vec<_>>>()?)
 }

@@ -27,7 +27,7 @@ impl Store {
             self.values.define(&definition);
         }
         self.bytes += serde_json::to_string(&stored).unwrap().len();
-        assert_same(&self.values.get(&stored).unwrap(), value);
+        assert_same(&self.values.get(&stored).unwrap(), &value.unpacked());
         stored
     }
 
@@ -59,6 +59,28 @@ fn a_value_is_stored_once_however_it_is_passed() {
         store.reopen();
     }
     assert!(store.bytes < 25_000, "{}", store.bytes);
+}
+
+#[test]
+fn a_packed_list_is_shared_like_the_original() {
+    let floats = |count: u32, by: f64| {
+        Value::List((1..=count).map(|it| Value::Float(f64::from(it) / by)).collect())
+    };
+    let (mut plain, mut mixed) = (Store::default(), Store::default());
+    for turn in 0..40 {
+        // The longest lists fill the buffer of their digest.
+        let series = floats(100 + turn / 2 * 400, 7.0);
+        let pair = Typed::new("tuple", floats(300, f64::from(turn % 3) + 0.3)).into();
+        let value = map(vec![("series", series), ("pair", pair), ("same", floats(200, 3.0))]);
+        let mut packed = value.clone();
+        assert!(turn % 3 == 1 || packed.pack_for_run());
+        assert_eq!(mixed.put(&packed), plain.put(&value), "{turn}");
+        if turn % 7 == 0 {
+            plain.reopen();
+            mixed.reopen();
+        }
+    }
+    assert!(mixed.bytes < plain.bytes);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! raises the version of its history, so that an earlier release parks it. Only records have
 //! references: whoever reads a history gets their values.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::super::Workflow;
@@ -66,10 +67,11 @@ impl Workflow {
             self.raise_version();
         }
         let mut entries = Vec::new();
-        let stored = self.writes.index.store(value, &self.history.values, &mut entries);
+        let value = if self.writes.may_compact { Cow::Borrowed(value) } else { value.unpacked() };
+        let stored = self.writes.index.store(&value, &self.history.values, &mut entries);
         for mut entry in entries {
             if let Entry::Value(Definition::Collection { rest, .. }) = &mut entry
-                && self.pack(rest)
+                && (self.pack(rest) || rest.has_packed())
             {
                 self.raise_version();
             }

@@ -30,7 +30,9 @@ impl<'a> Tree<'a> {
     /// Hashes only the strings for which `known` has no digest.
     pub(super) fn with_known(value: &'a Value, known: &dyn Fn(&str) -> Option<Digest>) -> Self {
         let inner = match value {
-            Value::Typed(typed) if typed.name() != "ndarray" => Some(&typed.value),
+            Value::Typed(typed) if typed.name() != "ndarray" && typed.packed_floats().is_none() => {
+                Some(&typed.value)
+            }
             _ => None,
         };
         let mut tree = Self { value, digest: Digest::default(), position: 0, parts: Vec::new() };
@@ -47,7 +49,10 @@ impl<'a> Tree<'a> {
     #[inline(never)]
     fn own_digest(&self) -> Digest {
         match (self.value, self.parts.as_slice()) {
-            (Value::List(_) | Value::Map(_), _) => {
+            (value, _)
+                if matches!(value, Value::List(_) | Value::Map(_))
+                    || value.packed_floats().is_some() =>
+            {
                 self.hash_items(usize::MAX, |_| ()).into_digest()
             }
             (Value::Typed(typed), [inner]) => typed_digest(&typed.tag, &inner.digest),
@@ -61,9 +66,24 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Hashes the first `most` items of a collection, and calls `visit` before each.
-    pub(super) fn hash_items(&self, most: usize, visit: impl FnMut(&mut Items)) -> Items {
+    /// The number of items of a collection.
+    pub(super) fn item_count(&self) -> usize {
+        self.value
+            .packed_floats()
+            .map_or_else(|| items(self.value).count(), |it| it.numbers().len())
+    }
+
+    /// Hashes the first `most` items of a collection, and calls `visit` before each. A packed list
+    /// has the digests of the original.
+    pub(super) fn hash_items(&self, most: usize, mut visit: impl FnMut(&mut Items)) -> Items {
         let mut all = Items::new(self.value);
+        if let Some(floats) = self.value.packed_floats() {
+            for number in floats.numbers().take(most) {
+                visit(&mut all);
+                all.push_float(number);
+            }
+            return all;
+        }
         let large = self.parts.iter().map(|it| (it.position, it.digest));
         all.extend(items(self.value).take(most), large, visit);
         all
@@ -111,6 +131,17 @@ impl Items {
             if self.buffer.len() >= BUFFER_BYTES {
                 self.flush();
             }
+        }
+    }
+
+    /// Like [`Self::extend`], for one float of a list.
+    fn push_float(&mut self, number: f64) {
+        let mut bytes = [END_OF_TEXT, b'd', 0, 0, 0, 0, 0, 0, 0, 0];
+        bytes[2..].copy_from_slice(&number.to_le_bytes());
+        self.buffer.extend_from_slice(&bytes);
+        self.count += 1;
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.flush();
         }
     }
 

@@ -177,6 +177,7 @@ impl ValueIndex {
     }
 
     /// Returns the stored form of a value, and adds the definitions that it needs to `entries`.
+    /// Only those of collections may have packed lists.
     pub(crate) fn store(
         &mut self,
         value: &Value,
@@ -184,8 +185,7 @@ impl ValueIndex {
         entries: &mut Vec<Entry>,
     ) -> Stored {
         if is_large(value) {
-            let value = value.unpacked();
-            let tree = Tree::with_known(&value, &|text| self.known.digest_of(text, values));
+            let tree = Tree::with_known(value, &|text| self.known.digest_of(text, values));
             Stored::Shared(self.share(&tree, entries))
         } else {
             Stored::Inline(value.clone())
@@ -212,6 +212,9 @@ impl ValueIndex {
     fn define(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> ValueNumber {
         let definition = match (tree.value, tree.parts.as_slice()) {
             (Value::List(_) | Value::Map(_), _) => Some(self.define_collection(tree, entries)),
+            (value, _) if value.packed_floats().is_some() => {
+                Some(self.define_packed(tree, entries))
+            }
             (Value::Typed(typed), [inner]) => Some(Definition::Typed {
                 tag: typed.tag.clone(),
                 value: self.share(inner, entries),
@@ -219,7 +222,7 @@ impl ValueIndex {
             (Value::Text(text), _) => self.define_text(text, tree.digest, entries),
             _ => None,
         };
-        let whole = || Definition::Whole(tree.value.clone());
+        let whole = || Definition::Whole(tree.value.unpacked().into_owned());
         entries.push(Entry::Value(definition.unwrap_or_else(whole)));
         self.add(tree.digest)
     }
@@ -239,6 +242,22 @@ impl ValueIndex {
         }
         self.text_bases.insert(self.next, Prefix { of: base, length });
         Some(Definition::Text { base, keep: length, rest: text[length..].into() })
+    }
+
+    /// Like [`Self::define_collection`], but unpacks the list only if it extends another.
+    fn define_packed(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> Definition {
+        let (base, count) = (self.base_of(tree, entries), tree.item_count());
+        if base.is_some() {
+            let list = Tree {
+                value: &tree.value.unpacked(),
+                parts: Vec::new(),
+                digest: tree.digest,
+                position: tree.position,
+            };
+            return self.define_items(&list, base, count, entries);
+        }
+        self.item_counts.insert(count);
+        Definition::Collection { base: None, rest: tree.value.clone(), shared: Vec::new() }
     }
 
     fn define_collection(&mut self, tree: &Tree<'_>, entries: &mut Vec<Entry>) -> Definition {
@@ -307,7 +326,7 @@ impl ValueIndex {
         entries: &mut Vec<Entry>,
     ) -> Option<Prefix<ValueNumber>> {
         // A growing collection has the longest candidate as its base.
-        let length = self.item_count_below(items(tree.value).count())?;
+        let length = self.item_count_below(tree.item_count())?;
         if let Some(of) = self.find(tree.hash_items(length, |_| ()).into_digest(), entries) {
             return Some(Prefix { of, length });
         }
