@@ -233,14 +233,34 @@ impl Core {
         let follow = self.reply(move |core, found: Result<Option<Found>, EngineError>| match found
             .map(|found| found?.stored.joined().cloned())
         {
-            Ok(Some(id)) => {
-                let append = Append { id, ..append };
-                let reply = core.redirected(&append, reply);
-                core.post(Message::Send(append, reply));
-            }
+            Ok(Some(joined)) => core.redirect_unless_repeated(append, joined, reply),
             other => reply.send(other.map(|_| false)),
         });
         self.find_stored(&id, follow);
+    }
+
+    fn redirect_unless_repeated(&self, append: Append, joined: CoordinationId, reply: SendReply) {
+        let runs = match self.runs_port() {
+            Ok(runs) => runs,
+            Err(error) => return reply.send(Err(error)),
+        };
+        let start = append.id.clone();
+        let redirect = move |core: &Arc<Self>, log: Result<Option<RunLog>, JournalError>| {
+            let is_repeated = |log: &RunLog| {
+                matches!(&append.record, Record::Message { message, .. }
+                    if History::of(log).has_left_behind(&message.id))
+            };
+            match log.map(|log| log.as_ref().is_some_and(is_repeated)) {
+                Ok(true) => reply.send(Ok(true)),
+                Ok(false) => {
+                    let append = Append { id: joined, ..append };
+                    let reply = core.redirected(&append, reply);
+                    core.post(Message::Send(append, reply));
+                }
+                Err(error) => reply.send(Err(error.into())),
+            }
+        };
+        runs.read_run(start, RunQuery::ALL, self.reply(redirect));
     }
 }
 

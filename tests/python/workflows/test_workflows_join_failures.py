@@ -106,6 +106,27 @@ async def test_a_start_ends_as_joined_once_its_message_is_read() -> None:
         assert await second.result(PATIENCE) == ["first", "think", "a", "plain", "b"]
 
 
+@pytest.mark.parametrize("joins_again", [False, True])
+async def test_a_repeated_message_for_an_open_start_is_read_once(joins_again: bool) -> None:
+    async with memory_service(workflows=[chat]) as service:
+        first, *others = await busy(service, *(["think", "a"] if joins_again else ["think"]))
+        assert await others[-1].send("verdict", "rude", id="once")
+        with pytest.raises(Rude):
+            await first.result(PATIENCE)
+        await shows(others[0], "verdict")
+        if joins_again:
+            await until_it_has(others[0], "a 0")
+        assert await others[-1].send("verdict", "rude", id="once")
+        await others[-1].send("verdict", "fine")
+        if joins_again:
+            await service.wait_for("a", PATIENCE)
+        assert await others[-1].send("verdict", "rude", id="once")
+        for topic, text in ("says", "think"), ("verdict", "fine"), ("says", "bye"):
+            await others[-1].send(topic, text)
+        heard = ["think", "think", *["a"] * joins_again, "think"]
+        assert await others[-1].result(PATIENCE) == heard
+
+
 async def test_a_plain_message_stays_listed_and_a_rerun_gets_no_returned_one() -> None:
     async with memory_service(workflows=[chat]) as service:
         first, second = await busy(service, "bye")

@@ -12,6 +12,7 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::workflow::census::RunFacts;
+use crate::model::workflow::dispatcher::KEYS_PREFIX;
 use crate::model::workflow::older_texts;
 use crate::model::workflow::run::{Kept, RunState, RunSummary, Trouble};
 
@@ -134,6 +135,19 @@ impl StoredCoordination {
     /// The run that a debounced run has joined.
     pub fn joined(&self) -> Option<&CoordinationId> {
         self.run.as_ref().filter(|run| run.is_sealed)?.status.joined.as_ref()
+    }
+
+    /// Whether this start, if it joins, may still have to tell the queue of its key about itself.
+    pub fn may_lack_key(&self) -> bool {
+        let is_for_keys = |queue: &str| queue.starts_with(KEYS_PREFIX);
+        let is_waiting = |run: &RunSummary| {
+            let status = &run.status;
+            !run.is_sealed
+                && (run.batches == 0 || matches!(status.state, RunState::Queued | RunState::Parked))
+                && status.joined.is_none()
+                && status.queue.as_deref().is_none_or(is_for_keys)
+        };
+        self.completed_at.is_none() && self.run.as_deref().is_none_or(is_waiting)
     }
 
     /// The state of a workflow run.

@@ -1,6 +1,6 @@
 //! Simulates the runs of one key with `joins`: the real machines of the runs and their queue, on a
 //! model of the journal. Effects and responses interleave randomly, writes fail, and owners are
-//! replaced while they may still be working.
+//! replaced while they may still be working. Runs fail, are cancelled, and reach their deadlines.
 //!
 //! Two races matter most: the open run is sealed while another is joining it, and a run joins or
 //! finishes before the message of its transaction arrives. Planted flaws show that both occur.
@@ -11,14 +11,17 @@ use std::time::Duration;
 
 use unanimity_core::model::ids::{CoordinationId, InstanceId};
 use unanimity_core::model::notes::MESSAGES_KEY;
+use unanimity_core::model::outcome::Decision;
 use unanimity_core::model::record::Record;
 use unanimity_core::model::request::CoordinationRequest;
 use unanimity_core::model::time::Timestamp;
 use unanimity_core::model::value::{Text, Value};
 use unanimity_core::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use unanimity_core::model::workflow::history::{Completion, Entry, Event};
-use unanimity_core::model::workflow::queue::{Report, RunOptions, Succession};
-use unanimity_core::model::workflow::run::{Message, MessageBody, RECEIVE_PATCH, RunLog};
+use unanimity_core::model::workflow::queue::{Notice, Report, RunOptions, Succession};
+use unanimity_core::model::workflow::run::{
+    CANCEL_ID, Message, MessageBody, RECEIVE_PATCH, RunLog,
+};
 use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster};
 use unanimity_core::protocol::workflow::{
     Activation, ActivationReply, Admission, Command, Delivery, History, Job, Outgoing, Recall,
@@ -42,6 +45,10 @@ enum Flaw {
     NoPlaceholder,
     /// A start does not take back the messages that a failed run has returned.
     ReturnIgnored,
+    /// A message for an open start goes only to its host, so the start cannot know a repeat.
+    StartBypassed,
+    /// The host gets no copy of such a message.
+    NoCopy,
 }
 
 struct Row {
@@ -51,6 +58,8 @@ struct Row {
     completion: Completion,
     epoch: u32,
     log: RunLog,
+    /// When its queue first granted it the key.
+    granted_at: Option<Timestamp>,
     has_begun: bool,
     has_ended: bool,
 }
@@ -67,6 +76,36 @@ impl Row {
 
     fn history(&self) -> History {
         History::of(&self.read(0, true))
+    }
+
+    /// The messages that a failed run reports as unread.
+    fn dropped(&self) -> Vec<Text> {
+        // The reason of a cancellation is the id of the latest message before it.
+        let follows = |id: &Text, message: &Arc<Message>| match &message.body {
+            MessageBody::Cancel { reason, is_timeout: false, .. } => {
+                reason.parse::<usize>().unwrap() >= id.parse().unwrap()
+            }
+            _ => false,
+        };
+        let history = self.history();
+        let unread = history.messages().filter(|it| !it.1 && it.0.id != CANCEL_ID);
+        let dropped = unread.map(|(message, _)| {
+            let Message { id, lender, .. } = &**message;
+            let is_cancelled = self.log.messages.iter().any(|it| follows(id, it));
+            assert!(lender.is_none() || is_cancelled, "the loan {id} is dropped");
+            id.clone()
+        });
+        let reported = self.log.summary.status.unread.first().map_or(0, |it| it.1);
+        dropped.take(reported.try_into().unwrap()).collect()
+    }
+
+    /// A start that has a message of its own has the full time from when it gets the key.
+    fn check_deadline(&self, timeout: Option<Duration>) {
+        let history = self.history();
+        if history.timeout_reason().is_some() && self.request.metadata.get(MESSAGES_KEY).is_some() {
+            let due = self.granted_at.expect("it timed out in the queue") + timeout.unwrap();
+            assert!(history.message(CANCEL_ID).unwrap().sent_at >= due, "it timed out early");
+        }
     }
 }
 
@@ -85,6 +124,7 @@ struct World {
     flaw: Option<Flaw>,
     now: Timestamp,
     idle: Duration,
+    timeout: Option<Duration>,
     rows: BTreeMap<CoordinationId, Row>,
     owners: Vec<Owner>,
     accepted: Vec<Text>,
@@ -93,9 +133,8 @@ struct World {
     reported: Vec<Text>,
 }
 
-fn options() -> RunOptions {
-    let succession = Some(Succession { joins: true, ..Succession::default() });
-    RunOptions { succession, key: "ann".into(), ..RunOptions::default() }
+fn failure() -> Completion {
+    Completion::Raised { error: Value::Null, message: "failed".into(), had_no_effect: false }
 }
 
 fn queue() -> CoordinationId {
@@ -107,23 +146,23 @@ fn roster() -> Arc<Roster> {
 }
 
 impl World {
+    fn options(&self) -> RunOptions {
+        let succession = Some(Succession { joins: true, ..Succession::default() });
+        let timeout = self.timeout.map(|it| it.as_micros().try_into().unwrap());
+        RunOptions { succession, key: "ann".into(), timeout, ..RunOptions::default() }
+    }
+
     fn begin(&mut self, request: CoordinationRequest) {
         let id = request.id.clone();
-        let completion = if self.random.chance(10) {
-            Completion::Raised {
-                error: Value::Null,
-                message: "failed".into(),
-                had_no_effect: false,
-            }
-        } else {
-            Completion::Returned(Value::Null)
-        };
+        let completion =
+            if self.random.chance(10) { failure() } else { Completion::Returned(Value::Null) };
         let row = Row {
             request: Arc::new(request),
             is_remote: self.random.chance(30),
             completion,
             epoch: 0,
             log: RunLog::default(),
+            granted_at: None,
             has_begun: false,
             has_ended: false,
         };
@@ -132,7 +171,7 @@ impl World {
     }
 
     fn own(&mut self, id: CoordinationId, first: Input) {
-        let row = self.rows.get_mut(&id).unwrap();
+        let (options, row) = (self.options(), self.rows.get_mut(&id).unwrap());
         row.epoch += 1;
         let epoch = row.epoch;
         let assignment = Assignment {
@@ -150,7 +189,11 @@ impl World {
                 Input::Started => Workflow::new(assignment, settings, 7, self.now),
                 _ => Workflow::from_records(assignment, settings, 7, &[]),
             };
-            Box::new(machine.with_options(if row.is_remote { remote } else { options() }, None))
+            Box::new(
+                machine
+                    .with_workflow_defaults(options.timeout, true)
+                    .with_options(if row.is_remote { remote } else { options }, None),
+            )
         };
         machine.allow_loans(true);
         let effects = machine.step(self.now, first).unwrap().into();
@@ -162,6 +205,9 @@ impl World {
         let Some(row) = self.rows.get_mut(to).filter(|it| !it.log.summary.is_sealed) else {
             return Sent::Closed;
         };
+        if let MessageBody::Notice { notice: Notice::Granted { .. }, .. } = message.body {
+            row.granted_at.get_or_insert(self.now);
+        }
         row.log.messages.push(message);
         row.log.summary.messages += 1;
         for owner in self.owners.iter_mut().filter(|it| it.id == *to) {
@@ -197,33 +243,55 @@ impl World {
         has_message
     }
 
+    /// Appends a message for a run, or for the run that it has joined.
+    fn deliver(&mut self, run: &CoordinationId, id: &str, body: MessageBody) -> bool {
+        let summary = &self.rows[run].log.summary;
+        let to =
+            summary.status.joined.as_ref().filter(|_| summary.is_sealed).unwrap_or(run).clone();
+        if to != *run && self.rows[run].history().has_left_behind(id) {
+            return true;
+        }
+        let message = Arc::new(Message { id: id.into(), sent_at: self.now, body, lender: None });
+        self.append(&to, message) == Sent::Recorded
+    }
+
     /// Sends a message through the handle of a run. Returns whether it was accepted.
     fn say(&mut self, run: &CoordinationId, id: &Text) -> bool {
-        let summary = &self.rows[run].log.summary;
-        let joined = summary.status.joined.clone();
-        let body = MessageBody::Value { topic: "says".into(), value: "".into() };
-        let message = Arc::new(Message { id: id.clone(), sent_at: self.now, body, lender: None });
-        joined.iter().chain([run]).any(|to| self.append(to, Arc::clone(&message)) == Sent::Recorded)
+        let body = || MessageBody::Value { topic: "says".into(), value: "".into() };
+        let host_in = |world: &Self| world.rows[run].history().host_for(id).cloned();
+        if self.flaw == Some(Flaw::StartBypassed) {
+            return host_in(self).iter().chain([run]).any(|to| self.deliver(to, id, body()));
+        }
+        let is_sent = self.deliver(run, id, body());
+        self.pause_briefly();
+        if let Some(host) = host_in(self).filter(|_| is_sent && self.flaw != Some(Flaw::NoCopy)) {
+            self.pause_briefly();
+            self.deliver(&host, id, body());
+        }
+        is_sent
     }
 
     /// The function receives messages until none has been sent for a while.
     fn activate(&self, owner: &mut Owner, activation: &Activation) -> ActivationReply {
         let mut commands = vec![Command::Patch(format!("{RECEIVE_PATCH}1 1/0 says").into())];
-        let mut has_returned = false;
+        let (mut has_returned, mut is_cancelled) = (false, false);
         for job in &activation.jobs {
             match job {
                 _ if has_returned => {}
                 Job::Convert => return ActivationReply::Converted(Vec::new(), 0),
-                Job::Resolve => return ActivationReply::Resolved(Arc::new(options())),
+                Job::Resolve => return ActivationReply::Resolved(Arc::new(self.options())),
                 Job::Replay(history) => {
                     let last = history.events.last();
-                    has_returned = last.is_some_and(|it| it.0 == Event::Time);
+                    is_cancelled = last.is_some_and(|it| it.0 == Event::Message(CANCEL_ID.into()));
+                    has_returned = is_cancelled || last.is_some_and(|it| it.0 == Event::Time);
                     owner.timer = last.map(|it| it.1).or(history.began_at).unwrap() + self.idle;
                 }
                 Job::Message(message) if message.sent_at < owner.timer => {
                     let delivery = Delivery::Message(message.id.clone());
                     commands.push(Command::Delivered(delivery, activation.now));
                     owner.timer = activation.now + self.idle;
+                    is_cancelled = message.id == CANCEL_ID;
+                    has_returned = is_cancelled;
                 }
                 _ => {
                     commands.push(Command::Delivered(Delivery::Time, activation.now));
@@ -232,7 +300,8 @@ impl World {
             }
         }
         if has_returned {
-            let completion = self.rows[&owner.id].completion.clone();
+            let completion =
+                if is_cancelled { failure() } else { self.rows[&owner.id].completion.clone() };
             let unread = Vec::new();
             return ActivationReply::Finished { commands, completion, is_expected: false, unread };
         }
@@ -247,7 +316,9 @@ impl World {
             Record::History { entries, status, .. } => {
                 for entry in entries.iter() {
                     row.has_begun |= matches!(entry, Entry::Admitted { .. });
-                    if let Entry::Delivered { event: Event::Message(id), .. } = entry {
+                    if let Entry::Delivered { event: Event::Message(id), .. } = entry
+                        && id != CANCEL_ID
+                    {
                         self.read.push(id.clone());
                     }
                 }
@@ -255,15 +326,11 @@ impl World {
                 row.log.summary.batches += 1;
                 row.log.summary.status = status;
             }
-            Record::Sealed { .. } => {
+            Record::Sealed { outcome, .. } => {
                 row.log.summary.is_sealed = true;
-                if row.completion.error_message().is_some() {
-                    let reported = row.log.summary.status.unread.first().map_or(0, |it| it.1);
-                    let history = row.history();
-                    let unread: Vec<_> = history.messages().filter(|it| !it.1).collect();
-                    assert!(unread.iter().all(|it| it.0.lender.is_none()), "a loan is dropped");
-                    let unread = unread.iter().map(|it| it.0.id.clone());
-                    self.reported.extend(unread.take(reported.try_into().unwrap()));
+                if outcome == Decision::Abort {
+                    self.reported.extend(row.dropped());
+                    row.check_deadline(self.timeout);
                 }
             }
             Record::End { .. } => row.has_ended = true,
@@ -358,6 +425,12 @@ impl World {
         }
     }
 
+    fn pause_briefly(&mut self) {
+        for _ in 0..self.random.below(3) {
+            self.tick();
+        }
+    }
+
     fn pause(&mut self) {
         let most = [2, 10, 50, 300][self.random.below(4)];
         for _ in 0..=self.random.below(most) {
@@ -370,6 +443,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
     let mut random = Random::new(seed);
     let mut world = World {
         idle: random.millis(20, 800),
+        timeout: Some(random.millis(300, 5_000)).filter(|_| random.chance(50)),
         random,
         flaw,
         now: Timestamp(1),
@@ -393,6 +467,11 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
             is_accepted |= world.say(&run, &message);
         }
         let is_committed = is_start && flaw == Some(Flaw::MessageFollowsStart);
+        if world.random.chance(10) {
+            world.deliver(&run, CANCEL_ID, MessageBody::cancel(message.to_string()));
+            // The next message is certain to be later.
+            world.tick();
+        }
         world.accepted.extend((is_accepted || is_committed).then_some(message));
         world.pause();
     }
@@ -415,6 +494,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
 fn each_accepted_message_is_read_once_and_in_order_or_reported_with_a_failed_run() {
     let first = first_seed();
     for seed in first..first + from_environment("SEEDS").unwrap_or(sized(20, 3_000)) {
+        println!("SEED={seed}");
         assert_eq!(simulate(seed, None), Ok(()), "SEED={seed}");
     }
 }
@@ -426,6 +506,8 @@ fn every_planted_flaw_is_detected() {
         (Flaw::MessageFollowsStart, "a message is lost"),
         (Flaw::NoPlaceholder, "messages are out of order"),
         (Flaw::ReturnIgnored, "a message is lost"),
+        (Flaw::StartBypassed, "a message is read twice"),
+        (Flaw::NoCopy, "messages are out of order"),
     ];
     for (flaw, verdict) in flaws {
         assert!((1..200).any(|seed| simulate(seed, Some(flaw)) == Err(verdict)), "{flaw:?}");

@@ -20,7 +20,7 @@ use unanimity::model::workflow::dispatcher::{queue_id, schedule_id};
 use unanimity::model::workflow::level::Level;
 use unanimity::model::workflow::queue::{Declaration, RunOptions, Signature};
 use unanimity::model::workflow::run::{CANCEL_ID, MessageBody, RunLog, RunState};
-use unanimity::protocol::workflow::NEEDS_CODE;
+use unanimity::protocol::workflow::{NEEDS_CODE, start_offsets};
 
 use super::census;
 use super::dispatch::command_of;
@@ -128,6 +128,21 @@ impl Runs {
     #[staticmethod]
     fn level_of(options: &str) -> PyResult<u8> {
         Ok(serde_json::from_str::<RunOptions>(options).map_err(json_error)?.level().0)
+    }
+
+    /// Whether a run with these options, as JSON, joins the open run of its key.
+    #[staticmethod]
+    fn joins(options: Option<&str>) -> bool {
+        options.is_some_and(|it| serde_json::from_str::<RunOptions>(it).is_ok_and(|it| it.joins()))
+    }
+
+    /// See [`start_offsets`]. Each start has its workflow, and its options as JSON.
+    #[staticmethod]
+    fn start_offsets(starts: Vec<(String, String)>) -> PyResult<Vec<Option<i64>>> {
+        let parse = |(workflow, options): (String, String)| {
+            Ok((workflow, serde_json::from_str(&options).map_err(json_error)?))
+        };
+        Ok(start_offsets(&starts.into_iter().map(parse).collect::<PyResult<Vec<_>>>()?))
     }
 
     /// Raises the error with which `publish` would reject a checkpoint.
@@ -415,9 +430,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("wake_at", stored.run.as_ref().and_then(|run| run.wake_at).map(|at| at.0))?;
     row.set_item("queue", status.queue.as_deref())?;
     row.set_item("joined", stored.joined().map(CoordinationId::as_str))?;
-    let host =
-        stored.run.as_ref().filter(|it| !it.is_sealed).and_then(|it| it.status.joined.as_ref());
-    row.set_item("host", host.map(CoordinationId::as_str))?;
+    row.set_item("may_lack_key", stored.may_lack_key())?;
     row.set_item(
         "load",
         status.load.as_ref().map(serde_json::to_string).transpose().map_err(json_error)?,

@@ -8,7 +8,6 @@ before the commit is acknowledged.
 from __future__ import annotations
 
 import json
-from collections import Counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import proxy
 
@@ -24,6 +23,7 @@ from ..._engine import (
     QUEUE_WORKFLOW,
     RETRY_TOPIC,
     SCHEDULE_WORKFLOW,
+    Runs,
     check_request,
 )
 from ..._exceptions import InvalidRequest
@@ -53,8 +53,6 @@ _logger = logger("unanimity.workflows")
 
 _ID_MAX = 100
 _DESCRIBED_MAX = 20
-# A rerun follows its original by a microsecond, and must still precede the next start.
-_RIVAL_MICROS = 16
 
 
 class _Loss(NamedTuple):
@@ -218,24 +216,12 @@ class Inbox(IStorageStore):
     async def _start_times(
         self, transaction_id: str, starts: list[dict[str, Any]]
     ) -> list[int | None]:
-        """Return the time of each start, or None for the time at which it is recorded.
-
-        With debounce or replace, the transaction that was decided last wins, however late its run
-        is recorded. Within a transaction, the starts of a key keep their order.
-        """
-        options = [json.loads(it.get("options", "{}")) for it in starts]
-        # A remote start may share its key with any other.
-        has_remote = any("is_remote" in it for it in options)
-        if not has_remote and not any("succession" in it for it in options):
-            return [None] * len(starts)
+        """Return the time of each start, or None for the time at which it is recorded."""
+        offsets = Runs.start_offsets([(it["workflow"], it.get("options", "{}")) for it in starts])
+        if all(it is None for it in offsets):
+            return offsets
         at = await self._workflows.call(self._workflows.runs.commit_time, transaction_id)
-        rivals: Counter[tuple[str, str] | None] = Counter()
-        times = []
-        for start, own in zip(starts, options, strict=True):
-            key = None if has_remote else (start["workflow"], own.get("key", ""))
-            times.append(at + rivals[key] if has_remote or "succession" in own else None)
-            rivals[key] += _RIVAL_MICROS
-        return times
+        return [None if it is None else at + it for it in offsets]
 
     async def _record(self, id: str, dropped: list[_Loss]) -> str:
         """Add dropped operations to those that `stuck` lists, and return their description."""

@@ -6,7 +6,6 @@ This module does no I/O. Invariant: the messages of a topic are received in orde
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,13 +13,6 @@ from typing import Any
 from ..._base.workflow_names import waiting_words
 from ..._engine import RECEIVE_PATCH
 from ..errors import ReplayMismatch
-
-
-def has_join(options: str | None) -> bool:
-    """Whether a run with these recorded options joins the open run of its key."""
-    if options is None or '"joins"' not in options:
-        return False
-    return "joins" in (json.loads(options).get("succession") or ())
 
 
 @dataclass(frozen=True)

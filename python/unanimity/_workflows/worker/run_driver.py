@@ -17,7 +17,7 @@ from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..._engine import CANCEL_TOPIC, Commands
+from ..._engine import CANCEL_TOPIC, Commands, Runs
 from ..._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
 from ..._values.reloads import count_redefinitions
 from ..._values.tracebacks import report_of
@@ -28,7 +28,7 @@ from ..errors import NEVER_IDLE, ReplayMismatch, WorkflowCancelled, WorkflowTime
 from ..replay.call_sites import is_in_loop
 from ..replay.error_policy import is_mistake, uses_foreign_loop
 from ..replay.event_loop import NeverIdle
-from ..replay.mailbox import Message, has_join
+from ..replay.mailbox import Message
 from ..replay.replayer import ReplayAgain, replay
 from ..replay.run_state import SHARED_PRIMITIVE, Call, CallWork, Run
 from ..replay.time_parameter import check_not_an_option
@@ -297,7 +297,7 @@ class Driver:
         elif kind == "message":
             run.on_skip = self.workflows.note_skipped
             id, topic, value, _, is_timeout = job[2]
-            if topic == CANCEL_TOPIC and run.task and run.task.done() and has_join(run.options):
+            if topic == CANCEL_TOPIC and run.task and run.task.done() and Runs.joins(run.options):
                 # It stays undelivered, for the generation that an unread message begins.
                 return None
             message = Message(id, topic, value, is_timeout)

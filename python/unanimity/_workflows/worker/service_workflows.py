@@ -566,25 +566,31 @@ class Workflows:
         try:
             if await is_older_release_running(self):
                 return await send_to_older_release(self, run_id, topic, value, message_id)
-            host = None if topic in (CANCEL_TOPIC, RETRY_TOPIC) else await self._host_of(run_id)
-            if host and await self.call(self.runs.send, host, message_id, topic, value):
-                return True
-            return bool(await self.call(self.runs.send, run_id, message_id, topic, value))
+            is_sent = bool(await self.call(self.runs.send, run_id, message_id, topic, value))
         except InvalidRequest as error:
             if error.code != "request.not_found":
                 raise
             message = f"there is no run '{run_id}'; start it before you send it messages"
             raise InvalidRequest(message, code=error.code) from None
+        if is_sent and topic not in (CANCEL_TOPIC, RETRY_TOPIC):
+            try:
+                if host := await self._host_for(run_id, message_id):
+                    await self.call(self.runs.send, host, message_id, topic, value)
+            except UnanimityError as error:
+                # The message is recorded, and its start forwards it.
+                _logger.warning("a message for the run %s may be read late: %s", run_id, error)
+        return is_sent
 
-    async def _host_of(self, run_id: str) -> str | None:
-        """Return the run that has an open start's messages. Later starts would overtake a message
-        that the start had to forward.
-        """
+    async def _host_for(self, run_id: str, message_id: str) -> str | None:
+        """Return the run that needs a copy of a message that an open start has got."""
         driver = self.drivers.get(run_id)
         if not self._has_joins or (driver is not None and driver.run is not None):
             return None
         record = await self.internals.describe(run_id)
-        return None if record is None or record._run is None else record._run["host"]
+        if record is None or record._run is None or record._run["state"] != "queued":
+            return None
+        records = await self.internals.run_records(run_id)
+        return None if records is None else RunHistory(records).host_for(message_id)
 
     def note_skipped(self, run_id: str, topic: str, problem: str) -> None:
         """Record that a run has skipped a message. Any thread and event loop may call this."""

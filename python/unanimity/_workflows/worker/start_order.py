@@ -10,11 +10,10 @@ import json
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from ..._engine import KEYS_PREFIX, OPTIONS_KEY, REMOTE_ARGUMENTS
+from ..._engine import KEYS_PREFIX, OPTIONS_KEY, REMOTE_ARGUMENTS, Runs
 from ..declarations.queues import digest_of_key, is_plain_key
 from ..declarations.remote_workflows import is_remote
 from ..replay.legacy_messages import is_older_release_running
-from ..replay.mailbox import has_join
 from ..replay.recorded_values import REMOTE_TIME
 
 if TYPE_CHECKING:
@@ -36,7 +35,7 @@ async def _signature_of(workflows: Workflows, name: str) -> dict[str, Any] | Non
 async def will_join(workflows: Workflows, name: str, options: str | None) -> bool | None:
     """Whether a start joins the open run of its key. None if no worker has ever declared that."""
     if not is_remote(options):
-        return has_join(options)
+        return Runs.joins(options)
     if name in workflows.known:
         return workflows.known[name].run_options.joins
     await workflows.internals.ready()
@@ -52,10 +51,10 @@ async def keep_place(workflows: Workflows, request: CoordinationRequest) -> None
     name = call["type"]
     options = request.metadata.get(OPTIONS_KEY)
     own = workflows.known.get(name)
-    if has_join(options):
+    if Runs.joins(options):
         # The start may repeat one whose process has died.
         record = await workflows.internals.describe(request.coordination_id)
-        if record is not None and record.completed_at is None:
+        if record is not None and record._run is not None and record._run["may_lack_key"]:
             await workflows.call(workflows.runs.keep_place, request, KEYS_PREFIX + name, "")
     elif is_remote(options) and (own is None or own.run_options.joins):
         signature = await _signature_of(workflows, name)
@@ -72,8 +71,7 @@ async def wait_until_joined(workflows: Workflows, run_id: str) -> None:
         if (
             run is None
             or run["state"] != "queued"
-            or run["host"] is not None
-            or run["queue"] not in (None, KEYS_PREFIX + run["workflow"])
+            or not run["may_lack_key"]
             or workflows.runs.time() > run["incarnation"] + _JOIN_SECONDS * 1e6
             or not await will_join(workflows, run["workflow"], record.metadata.get(OPTIONS_KEY))
         ):

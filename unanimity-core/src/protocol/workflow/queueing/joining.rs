@@ -10,7 +10,7 @@
 //! messages are in the request of the run that it starts, so the run can neither join nor finish
 //! without them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::ids::CoordinationId;
@@ -18,13 +18,16 @@ use crate::model::notes::MESSAGES_KEY;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::model::workflow::history::{Completion, Entry, JoinEvent};
-use crate::model::workflow::queue::{Holder, Stage};
+use crate::model::workflow::queue::{Holder, RunOptions, Stage};
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody, topic_received_in};
 use crate::protocol::Effect;
 use crate::protocol::workflow::boundary::{Recall, RunEffect, Sent};
 use crate::protocol::workflow::function::Function;
 use crate::protocol::workflow::rules::function::Rule;
 use crate::protocol::workflow::{Effects, PAUSE, Start, Workflow};
+
+/// A rerun follows its original by a microsecond, and must still precede the next start.
+const RIVAL_MICROS: i64 = 16;
 
 /// A write to the open run of the key, or a question about an earlier one.
 #[derive(Clone, Debug)]
@@ -49,6 +52,23 @@ impl Joining {
     pub(crate) fn is_active(&self) -> bool {
         self.target.is_some() || self.outstanding.is_some()
     }
+}
+
+/// For the starts of a transaction, each with its workflow: how many microseconds after the
+/// decision each counts as made, or `None` if the time of its record is good enough.
+///
+/// The transaction that was decided last thus goes last, however late its run is recorded. Within
+/// a transaction, the starts of a key keep their order.
+pub fn start_offsets(starts: &[(String, RunOptions)]) -> Vec<Option<i64>> {
+    // A remote start may share its key with any other.
+    let has_remote = starts.iter().any(|(_, options)| options.is_remote);
+    let mut rivals = BTreeMap::new();
+    let offsets = starts.iter().map(|(workflow, options)| {
+        let count = rivals.entry((!has_remote).then_some((workflow, &options.key))).or_insert(0);
+        let offset = std::mem::replace(count, *count + RIVAL_MICROS);
+        (has_remote || options.succession.is_some()).then_some(offset)
+    });
+    offsets.collect()
 }
 
 fn message_of(fields: &Value, sent_at: Timestamp) -> Option<Message> {

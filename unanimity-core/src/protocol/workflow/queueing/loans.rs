@@ -26,6 +26,8 @@ pub(crate) struct Loans {
     pub(crate) lent: BTreeMap<Text, CoordinationId>,
     /// In a start: the run that it has lent to, unless that has returned a message.
     pub(crate) host: Option<CoordinationId>,
+    /// In a start: the messages that its earlier hosts have kept.
+    left_behind: BTreeSet<Text>,
     /// In a host: the loans without a receipt, those with one, and the returned messages.
     borrowed: BTreeSet<Loan>,
     acknowledged: BTreeSet<Loan>,
@@ -50,6 +52,20 @@ impl History {
         self.has_message(id) && !self.has_returned(id)
     }
 
+    /// The run that needs a copy of a message in this start's inbox, so that no later start
+    /// overtakes it. The start offers the message to that run before any other, so a copy is never
+    /// read twice.
+    pub fn host_for(&self, id: &str) -> Option<&CoordinationId> {
+        let is_unsettled = self.began_at.is_none() && !self.forwarded.contains(id);
+        self.loans.host.as_ref().filter(|_| is_unsettled)
+    }
+
+    /// Whether a run has kept this message before the start joined another. A repeat must not go to
+    /// that other run, which does not know its id.
+    pub fn has_left_behind(&self, id: &str) -> bool {
+        self.loans.left_behind.contains(id)
+    }
+
     pub(crate) fn apply_join(&mut self, event: &JoinEvent) {
         let loans = &mut self.loans;
         match event {
@@ -64,6 +80,7 @@ impl History {
                 self.forwarded.remove(id);
                 // A start that was cancelled through its own handle must not begin a run.
                 self.forwarded.remove(CANCEL_ID);
+                loans.left_behind.clone_from(&self.forwarded);
             }
             JoinEvent::Acknowledged(id, run) => {
                 let loan = (id.clone(), run.clone());

@@ -2,7 +2,7 @@
 
 pub(super) mod capacity;
 pub(super) mod deadlocks;
-mod joining;
+pub(super) mod joining;
 pub(crate) mod loans;
 pub(super) mod slots;
 pub(super) mod tickets;
