@@ -35,6 +35,7 @@ mod progress;
 mod queue;
 pub mod removal;
 pub mod replicated;
+mod results;
 mod row;
 mod rules;
 mod run_list;
@@ -280,6 +281,11 @@ pub struct HistoryFilter {
 }
 
 impl HistoryFilter {
+    /// Whether neither the caller nor the search needs arguments and results.
+    fn omits_values(&self) -> bool {
+        self.outline && self.texts.is_none()
+    }
+
     /// Whether sleeping runs are excluded.
     fn excludes_sleeping(&self) -> bool {
         self.open && !self.asleep
@@ -561,8 +567,8 @@ pub trait Journal: Send + Sync {
     /// particular order.
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>);
 
-    /// Like [`Journal::find_all`], for a caller that uses neither the operations nor the metadata
-    /// of the requests. A journal may leave those out.
+    /// Like [`Journal::find_all`], for a caller that uses neither the operations, the metadata nor
+    /// the results. A journal may leave those out.
     fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
         self.find_all(ids, reply);
     }
@@ -645,6 +651,10 @@ pub trait Journal: Send + Sync {
     fn accepts_packed_floats(&self) -> bool {
         true
     }
+
+    /// Sets whether every live process can read the large results of an open saga from its records.
+    /// Until then, its row repeats them.
+    fn allow_results_in_records(&self, _is_allowed: bool) {}
 
     /// The maximum size of a request, encoded as JSON.
     fn request_bytes_max(&self) -> usize {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::StoredCoordination;
+use super::{StoredCoordination, results};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
@@ -64,11 +64,14 @@ struct StepsAndRun<Steps, Run> {
     run: Run,
 }
 
-/// Encodes the column `steps_summary`.
-pub(super) fn steps_summary(stored: &StoredCoordination) -> serde_json::Result<String> {
+/// Encodes the column `steps_summary`. See [`results::leave_out`] for `place_of`.
+pub(super) fn steps_summary(
+    stored: &StoredCoordination,
+    place_of: impl Fn(usize) -> Option<i64>,
+) -> serde_json::Result<String> {
     match &stored.run {
         Some(run) => serde_json::to_string(&StepsAndRun { steps: &stored.steps, run }),
-        None => serde_json::to_string(&stored.steps),
+        None => serde_json::to_string(&results::leave_out(stored, place_of)),
     }
 }
 

@@ -94,6 +94,11 @@ pub struct RunFilter {
 }
 
 impl RunFilter {
+    /// Whether neither the caller nor the search needs arguments and results.
+    pub(super) fn omits_values(&self) -> bool {
+        self.is_summary && self.texts.is_none()
+    }
+
     /// Whether the run passes the filter, ignoring the limit and the strings.
     pub(super) fn matches(&self, stored: &StoredCoordination) -> bool {
         let request = &stored.request;

@@ -152,20 +152,14 @@ class ServiceInspection:
         duration is measured from the begin record to the end record.
         """
         from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency
+        from .._observe.history.records import CoordinationRecord, history_filter
 
         if isinstance(limit, int) and limit > LATENCY_COORDINATIONS_MAX:
             raise InvalidRequest(
                 f"limit must be an integer between 1 and {LATENCY_COORDINATIONS_MAX}, got {limit}"
             )
-        return Latency(
-            await self.history(
-                state=_ENDED,
-                coordination_type=coordination_type,
-                store=store,
-                since=since,
-                limit=limit,
-            )
-        )
+        chosen = history_filter(_ENDED, coordination_type, store, since, limit, outline=True)
+        return Latency(await self._history_rows(chosen, CoordinationRecord.from_engine))
 
     async def overview(self) -> Overview:
         """Return the number of coordinations in each state, and the most recent ones."""

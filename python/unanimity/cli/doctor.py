@@ -155,7 +155,7 @@ def _journal_findings(reader: JournalReader, arguments: Namespace) -> Iterator[F
 
 def _clock_findings(reader: JournalReader) -> Iterator[Finding]:
     """Check the clock. If it was set back, new coordinations sort before old ones."""
-    rows = reader.history(history_filter(None, None, None, None, 1))
+    rows = reader.history(history_filter(None, None, None, None, 1, outline=True))
     now = datetime.now(timezone.utc)
     latest = CoordinationRecord.from_engine(rows[0]).created_at if rows else now
     ahead = (latest - now).total_seconds()

@@ -49,11 +49,6 @@ struct Findings {
 }
 
 impl Services {
-    /// Takes the level from a new list of the live processes.
-    pub(crate) fn found_alive(&self, alive: &[InstanceId]) {
-        lock(&self.0).level = Some(Level::lowest_of(alive));
-    }
-
     /// Whether a live process would take the record of this request for damage.
     pub(crate) fn is_unreadable_for_others(&self, request: &CoordinationRequest) -> bool {
         request.operations.iter().any(|operation| operation.kind.is_empty())
@@ -116,6 +111,13 @@ async fn watch(core: Weak<Core>) {
 }
 
 impl Core {
+    /// Takes the level from a new list of the live processes.
+    pub(crate) fn found_alive(&self, alive: &[InstanceId]) {
+        let level = Level::lowest_of(alive);
+        lock(&self.services.0).level = Some(level);
+        self.ports.journal.allow_results_in_records(level >= Level::RESULTS_IN_RECORDS);
+    }
+
     /// Whether everything that reads the journal is known to understand packed lists of floats.
     pub(crate) fn packs_floats(&self) -> bool {
         let level = lock(&self.services.0).level;
@@ -143,7 +145,7 @@ impl Core {
         // A process of an earlier release may start at any time.
         if let Some(runs) = self.ports.journal.runs() {
             let alive = answer_of(|reply| runs.instances(reply)).await?;
-            self.services.found_alive(&alive);
+            self.found_alive(&alive);
         }
         let is_recorded = lock(&self.services.0).recorded.as_ref() == Some(&own);
         let text = if is_recorded { None } else { serde_json::to_string(&own).ok() };

@@ -169,7 +169,7 @@ impl Core {
                 core.reply(|core, alive: Result<Vec<InstanceId>, JournalError>| {
                     // A process of an earlier release may have been restarted.
                     if let Ok(alive) = &alive {
-                        core.services.found_alive(alive);
+                        core.found_alive(alive);
                     }
                     let roster =
                         log.and_then(|log| Ok(Roster::of(&log.unwrap_or_default(), alive?)));

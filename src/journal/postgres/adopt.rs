@@ -278,6 +278,7 @@ async fn with_records(
     mut found: Vec<StoredRow>,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     found.sort_unstable_by_key(|found| found.position);
+    table::restore_results(connection, &mut found).await?;
     tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
     // A run is resumed from its history.
     let requests = found.iter().map(|it| &it.stored.request).filter(|it| !it.is_workflow_run());

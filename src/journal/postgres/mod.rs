@@ -307,7 +307,7 @@ impl Journal for PostgresJournal {
     }
 
     fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.look_up(ids, table::Extent::State, reply);
+        self.look_up(ids, table::Extent::Outcome, reply);
     }
 
     fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {
@@ -356,6 +356,10 @@ impl Journal for PostgresJournal {
     }
 
     /// Always false, because a process on any machine may open the journal at any time.
+    fn allow_results_in_records(&self, is_allowed: bool) {
+        self.inner.leaves_out_results.store(is_allowed, Ordering::Relaxed);
+    }
+
     fn is_alone(&self) -> bool {
         false
     }

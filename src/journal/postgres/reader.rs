@@ -25,7 +25,7 @@ use super::error::{Connection, Result, StorageError};
 use super::horizon::Holder;
 use super::pool::Pool;
 use super::shared::Inner;
-use super::table::{self, COLUMNS, StoredRow, first, get};
+use super::table::{self, COLUMNS, SUMMARY_COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
 use super::writing::events::unsigned;
 use super::writing::queue::Request;
@@ -257,8 +257,11 @@ pub(crate) async fn history(
     };
     let of_states =
         if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
+    let is_summary = filter.omits_values();
+    let columns = if is_summary { SUMMARY_COLUMNS.as_str() } else { COLUMNS };
+    let read = if is_summary { StoredRow::read_summary } else { StoredRow::read };
     let sql = format!(
-        "SELECT {COLUMNS} FROM coordination_transactions t WHERE {of_states} AND {IS_WORK} \
+        "SELECT {columns} FROM coordination_transactions t WHERE {of_states} AND {IS_WORK} \
          AND ($2::text IS NULL OR t.coordination_type = $2::text) \
          AND ($3::text IS NULL OR $3 = ANY(t.participating_stores)) \
          AND ($4::timestamptz IS NULL OR t.created_at >= $4) \
@@ -278,16 +281,20 @@ pub(crate) async fn history(
                 &[&states, &kind, &filter.store, &since, &until, &page_size, &after.0, &after.1],
             )
             .await?;
+        let mut matching = Vec::new();
         for row in &rows {
-            if table::may_match(row, filter)? {
-                found.push(filter.listed(StoredRow::read(row)?.stored));
-            }
-            if found.len() >= filter.limit {
-                return Ok(found);
+            if found.len() + matching.len() < filter.limit && table::may_match(row, filter)? {
+                matching.push(read(row)?);
             }
         }
+        if !filter.outline {
+            table::restore_results(connection, &mut matching).await?;
+        }
+        found.extend(matching.into_iter().map(|it| filter.listed(it.stored)));
         match rows.last() {
-            Some(last) if rows.len() >= page => after = table::sort_key_of(last)?,
+            Some(last) if rows.len() >= page && found.len() < filter.limit => {
+                after = table::sort_key_of(last)?;
+            }
             _ => return Ok(found),
         }
     }

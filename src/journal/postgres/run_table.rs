@@ -14,7 +14,9 @@ use std::sync::{Arc, LazyLock};
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
-use super::table::{self, COLUMN_COUNT, COLUMNS, Extent, STATE_COLUMNS, StoredRow, first, get};
+use super::table::{
+    self, COLUMN_COUNT, COLUMNS, Extent, STATE_COLUMNS, SUMMARY_COLUMNS, StoredRow, first, get,
+};
 use super::values::Timestamptz;
 use super::writing::statement::{self, Composition, Parameter};
 use super::writing::tails;
@@ -266,28 +268,12 @@ pub(crate) async fn list(
          JOIN coordination_transactions t ON t.coordination_id = page.id"
     );
     let rows = connection.query(&sql, &parameters).await?;
-    let found = rows.iter().map(|row| Ok(StoredRow::read(row)?.stored));
+    let read = if filter.is_summary { StoredRow::read_summary } else { StoredRow::read };
+    let found = rows.iter().map(|row| Ok(read(row)?.stored));
     let mut found: Vec<_> = found.collect::<Result<_>>()?;
     tails::count(connection, found.iter_mut()).await?;
     Ok(filter.select(found))
 }
-
-/// Like [`COLUMNS`], without a run's arguments and its result. It cuts the text, because the JSON
-/// operators reject `\u0000`. A row with another layout is read whole.
-static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
-    let call = r#"substring(left(t.operations::text, 1024)
-        FROM '^[[][{]"store":"[^"]*","type":"[^"]*","work":"run"')"#;
-    let steps = r#"coalesce(CASE WHEN upper(t.decision) = 'COMMIT' AND t.completed_at IS NOT NULL
-        AND left(t.steps_summary::text, 1) = '{' THEN '{"steps":[' || substring(
-        right(t.steps_summary::text, 8192) FROM '^.*(],"run":[{]"batches":.*)$') END,
-        t.steps_summary::text)"#;
-    let (first, bytes) = COLUMNS.split_at(COLUMNS.find("(SELECT").unwrap_or_default());
-    let first = first
-        .replace("t.operations::text", &format!("coalesce({call} || '}}]', t.operations::text)"))
-        .replace("t.steps_summary::text", steps);
-    let needs_bytes = format!(r#"{call} IS NULL OR strpos(t.metadata::text, '"$at"') > 0"#);
-    format!("{first} CASE WHEN {needs_bytes} THEN {bytes} END")
-});
 
 /// Counts runs.
 pub(crate) async fn count(connection: &Connection, query: &CensusQuery) -> Result<Vec<RunCount>> {

@@ -53,6 +53,8 @@ pub(crate) struct Inner {
     pub(crate) are_runs_enabled: AtomicBool,
     /// Whether queues could have tails at the latest heartbeat.
     pub(crate) has_tails: AtomicBool,
+    /// See [`crate::journal::Journal::allow_results_in_records`].
+    pub(crate) leaves_out_results: AtomicBool,
     pub(crate) outbox: Outbox,
     pub(crate) lookups: Lookups,
     pub(crate) woken: Arc<Woken>,
@@ -97,6 +99,7 @@ impl Inner {
             has_run_tables: AtomicBool::new(false),
             are_runs_enabled: AtomicBool::new(false),
             has_tails: AtomicBool::new(false),
+            leaves_out_results: AtomicBool::new(false),
             outbox: Outbox::default(),
             lookups: Lookups::default(),
             woken: Arc::default(),

@@ -2,6 +2,7 @@
 //!
 //! Invariant: rows are read back exactly as `batch` wrote them.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::{Arc, LazyLock};
 
@@ -13,10 +14,11 @@ use super::writing::tails;
 use crate::journal::queue::Pending;
 use crate::journal::row::{CoordinationRow, invalid, json};
 use crate::journal::texts::SEARCHED_COLUMNS;
-use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination};
+use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination, results};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
+use crate::model::value::summaries;
 use crate::protocol::lock_block::tombstones_against;
 
 /// The columns of table `t` that [`StoredRow::read`] needs. The last one is NULL if the table has
@@ -34,12 +36,53 @@ pub(crate) static STATE_COLUMNS: LazyLock<String> = LazyLock::new(|| {
     without_bytes.replace("t.operations", "'[]'").replace("t.metadata", "'{}'") + "NULL::bytea"
 });
 
+/// The column `steps_summary` of a completed run without its large result, or else NULL. It cuts
+/// the text, because the JSON operators reject `\u0000`.
+const WITHOUT_RUN_RESULT: &str = r#"CASE WHEN t.state = 'committed'
+    AND pg_column_size(t.steps_summary) > 1024 THEN substring(left(t.steps_summary::text, 1024)
+        FROM '^([{]"steps":.[{]"operation_id":"[^"]*","state":"completed","attempts":1),"result":')
+    || substring(right(t.steps_summary::text, 8192)
+        FROM '^.*(,"started_at":[0-9]+,"completed_at":[0-9]+[}]],"run":[{]"batches":.*)$') END"#;
+
+/// Like [`COLUMNS`], without large values of operations and large results. A row with an unexpected
+/// layout is read whole.
+pub(crate) static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
+    let outlines = "(SELECT json_agg(json_strip_nulls(json_build_object('store', o.store_name, \
+            'type', nullif(o.operation_type, ''), 'operation_id', \
+            nullif(o.operation_id, o.coordination_id || ':' || o.sequence_number))) \
+            ORDER BY o.sequence_number)::text \
+        FROM coordination_operations o WHERE o.coordination_id = t.coordination_id)";
+    // The result of a run of an earlier release may be the error that a list shows.
+    let of_saga = r#"CASE WHEN pg_column_size(t.steps_summary) > 1024
+        AND left(t.steps_summary::text, 1) = '[' AND octet_length(t.steps_summary::text) > 8192
+        AND strpos(t.steps_summary::text, chr(92) || 'u0000') = 0
+        AND strpos(t.metadata::text, '"unanimity.workflow"') = 0
+        THEN (SELECT json_agg((SELECT json_object_agg(f.key, f.value) FROM json_each(s.step) f
+                WHERE f.key <> 'result') ORDER BY s.rank)::text
+            FROM json_array_elements(t.steps_summary) WITH ORDINALITY AS s(step, rank)) END"#;
+    let is_large = "pg_column_size(t.operations) > 1024";
+    let (first, bytes) = COLUMNS.split_at(COLUMNS.find("(SELECT").unwrap_or_default());
+    let operations = format!("CASE WHEN {is_large} THEN {outlines} END");
+    let steps = format!("coalesce({WITHOUT_RUN_RESULT}, {of_saga}, t.steps_summary::text)");
+    let first = first
+        .replace("t.operations::text", &format!("coalesce({operations}, t.operations::text)"))
+        .replace("t.steps_summary::text", &steps);
+    // `read_summary` drops an operation's references to binary data, unless its map is escaped.
+    let needs_bytes = format!(
+        r#"strpos(t.metadata::text, '"$at"') > 0
+        OR CASE WHEN NOT {is_large} THEN strpos(t.operations::text, '"$map"') > 0 END"#
+    );
+    format!("{first} CASE WHEN {needs_bytes} THEN {bytes} END")
+});
+
 /// Which part of a row to read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
     Whole,
-    /// See [`STATE_COLUMNS`].
+    /// See [`STATE_COLUMNS`]. The results of an open saga may be placeholders.
     State,
+    /// Like `State`, without the large result of a run.
+    Outcome,
 }
 
 pub(crate) const COLUMN_COUNT: usize = 25;
@@ -57,13 +100,23 @@ pub(crate) struct StoredRow {
 }
 
 impl StoredRow {
-    /// Decodes a row selected with [`COLUMNS`].
+    /// Decodes a row selected with [`COLUMNS`]. It may need [`restore_results`].
     pub(crate) fn read(row: &Row) -> Result<Self> {
-        let id: &str = get(row, 0)?;
-        Self::columns(row, id).map_err(|error| error.in_row("coordination_transactions", id))
+        Self::with_operations(row, get(row, 3)?)
     }
 
-    fn columns(row: &Row, id: &str) -> Result<Self> {
+    /// Decodes a row selected with [`SUMMARY_COLUMNS`].
+    pub(crate) fn read_summary(row: &Row) -> Result<Self> {
+        Self::with_operations(row, &summaries::of_operations(get(row, 3)?))
+    }
+
+    fn with_operations(row: &Row, operations: &str) -> Result<Self> {
+        let id: &str = get(row, 0)?;
+        Self::columns(row, id, operations)
+            .map_err(|error| error.in_row("coordination_transactions", id))
+    }
+
+    fn columns(row: &Row, id: &str, operations: &str) -> Result<Self> {
         let corrupt = |column, error: &dyn Display| StorageError::Corrupt(invalid(column, error));
         let stores: Vec<&str> = get(row, 2)?;
         let stores = stores.into_iter().map(StoreName::new).collect::<Result<_, _>>();
@@ -75,7 +128,7 @@ impl StoredRow {
             id,
             kind: get(row, 1)?,
             stores: stores.map_err(|error| corrupt("participating_stores", &error))?,
-            operations: get(row, 3)?,
+            operations,
             state: get(row, 4)?,
             timeout_us: get(row, 5)?,
             consistency: get(row, 6)?,
@@ -133,7 +186,47 @@ pub(crate) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
             return Ok(true);
         }
     }
-    Ok(false)
+    Ok(results::may_be_missing(get(row, 18)?))
+}
+
+/// Reads the results that the rows of open sagas omit. Drops the sagas that no longer exist.
+pub(crate) async fn restore_results(
+    connection: &Connection,
+    rows: &mut Vec<StoredRow>,
+) -> Result<()> {
+    // A saga may have finished in the meantime, which moves its results to its row.
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT {}, ARRAY(SELECT r.body FROM coordination_records r \
+             WHERE r.coordination_id = id AND r.kind = 'step_done' ORDER BY r.version) \
+         FROM unnest($1::text[]) AS id JOIN coordination_transactions t ON t.coordination_id = id",
+            *STATE_COLUMNS
+        )
+    });
+    let is_incomplete = |row: &StoredRow| results::missing(&row.stored).next().is_some();
+    let incomplete = rows.iter().filter(|row| is_incomplete(row));
+    let ids: Vec<&str> = incomplete.map(|row| row.stored.request.id.as_str()).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let mut current = HashMap::new();
+    for row in connection.query_by_key(&SQL, &[&ids]).await? {
+        let (mut stored, bodies): (_, Vec<&str>) =
+            (StoredRow::read(&row)?.stored, get(&row, COLUMN_COUNT)?);
+        let records = bodies.into_iter().map(|body| json("coordination_records.body", body));
+        let records = records.collect::<Result<_, _>>().map_err(StorageError::Corrupt)?;
+        results::restore(&mut stored, records).map_err(StorageError::Corrupt)?;
+        current.insert((stored.request.id.clone(), stored.created_at), stored.steps);
+    }
+    rows.retain_mut(|StoredRow { stored, .. }| {
+        let missing: Vec<_> = results::missing(stored).collect();
+        let steps = current.get(&(stored.request.id.clone(), stored.created_at));
+        missing.into_iter().all(|(step, _)| {
+            let found = steps.and_then(|steps| steps.get(step));
+            found.map(|it| stored.steps[step].result.clone_from(&it.result)).is_some()
+        })
+    });
+    Ok(())
 }
 
 /// The row's sort key in chronological order.
@@ -152,8 +245,10 @@ pub(crate) async fn select(
     ids: &[&str],
     extent: Extent,
 ) -> Result<Vec<StoredRow>> {
-    static SQL: LazyLock<[String; 2]> = LazyLock::new(|| {
-        [COLUMNS, STATE_COLUMNS.as_str()].map(|columns| {
+    static SQL: LazyLock<[String; 3]> = LazyLock::new(|| {
+        let steps = format!("coalesce({WITHOUT_RUN_RESULT}, t.steps_summary::text)");
+        let outcome = STATE_COLUMNS.replace("t.steps_summary::text", &steps);
+        [COLUMNS, STATE_COLUMNS.as_str(), outcome.as_str()].map(|columns| {
             format!(
                 "SELECT {columns} FROM unnest($1::text[]) AS id \
                  JOIN coordination_transactions t ON t.coordination_id = id"
@@ -165,6 +260,9 @@ pub(crate) async fn select(
     }
     let rows = connection.query_by_key(&SQL[extent as usize], &[&ids]).await?;
     let mut found: Vec<_> = rows.iter().map(StoredRow::read).collect::<Result<_>>()?;
+    if extent == Extent::Whole {
+        restore_results(connection, &mut found).await?;
+    }
     tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
     Ok(found)
 }

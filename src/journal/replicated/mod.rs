@@ -206,7 +206,7 @@ fn history(replica: &Replica, filter: &HistoryFilter) -> Vec<StoredCoordination>
         open.sort_by_key(|it| std::cmp::Reverse((began(it), it.order)));
         open.into_iter().all(visit);
     } else {
-        replica.visit_latest(filter.until, &mut visit);
+        replica.visit_listed(None, filter.until, filter.omits_values(), &mut visit);
     }
     found
 }

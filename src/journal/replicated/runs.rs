@@ -128,7 +128,8 @@ fn list(replica: &Replica, filter: &RunFilter) -> Vec<StoredCoordination> {
     let mut all = Vec::new();
     for key in keys {
         let mut found: Vec<StoredCoordination> = Vec::new();
-        replica.visit_runs(key, filter.before.as_ref().map(|(at, _)| *at), &mut |run| {
+        let until = filter.before.as_ref().map(|(at, _)| *at);
+        replica.visit_listed(key, until, filter.omits_values(), &mut |run| {
             // Runs that started at the same time are sorted by id, so take all of those.
             let began_at = run.records.first().map(|(at, _)| *at);
             if found.len() >= filter.limit && found.last().map(|it| it.created_at) != began_at {

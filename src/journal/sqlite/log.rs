@@ -176,6 +176,16 @@ pub(crate) fn read_rows(connection: &Connection) -> Result<Vec<LogEntry>> {
     statement.query_and_then([], read_row)?.collect()
 }
 
+/// The record in the row of `journal_log` at this position.
+pub(crate) fn record_at(connection: &Connection, position: i64) -> Result<Option<Record>> {
+    let mut statement = connection.prepare_cached(
+        "SELECT position, coordination_id, epoch, recorded_at, body FROM journal_log \
+         WHERE position = ?1",
+    )?;
+    let entry = statement.query_and_then([position], read_row)?.next().transpose()?;
+    Ok(entry.map(|entry| entry.record))
+}
+
 fn read_row(row: &SqlRow<'_>) -> Result<LogEntry> {
     let position: i64 = row.get(0)?;
     let corrupt =

@@ -206,6 +206,29 @@ impl SqliteJournal {
         self.queue.submit(queue::request(reply, serve));
     }
 
+    /// Finds coordinations in the view, and the others with `in_tables`.
+    fn find_with(
+        &self,
+        in_tables: fn(&Connection, &[CoordinationId]) -> Result<Vec<StoredCoordination>>,
+        ids: Vec<CoordinationId>,
+        reply: JournalReply<Vec<StoredCoordination>>,
+    ) {
+        self.submit_current(reply, move |writer, reply| {
+            let (mut older, mut recent) = (Vec::new(), Vec::new());
+            for id in ids {
+                match writer.view.get(&id) {
+                    Some(cached) => recent.push(cached.summary.get().into_owned()),
+                    None => older.push(id),
+                }
+            }
+            writer.query(reply, move |connection| {
+                let mut found = in_tables(connection, &older)?;
+                found.append(&mut recent);
+                Ok(found)
+            });
+        });
+    }
+
     /// Like [`Self::submit`], but first reads the records of other processes.
     fn submit_current<T: 'static>(
         &self,
@@ -479,20 +502,15 @@ impl Journal for SqliteJournal {
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.submit_current(reply, move |writer, reply| {
-            let (mut older, mut recent) = (Vec::new(), Vec::new());
-            for id in ids {
-                match writer.view.get(&id) {
-                    Some(cached) => recent.push(cached.summary.get().into_owned()),
-                    None => older.push(id),
-                }
-            }
-            writer.query(reply, move |connection| {
-                let mut found = tables::table::find_all(connection, &older)?;
-                found.append(&mut recent);
-                Ok(found)
-            });
-        });
+        self.find_with(tables::table::find_all, ids, reply);
+    }
+
+    fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.find_with(tables::table::find_summaries, ids, reply);
+    }
+
+    fn allow_results_in_records(&self, is_allowed: bool) {
+        self.queue.leaves_out_results.store(is_allowed, Ordering::Relaxed);
     }
 
     fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {

@@ -5,9 +5,11 @@ from __future__ import annotations
 import array
 import asyncio
 import random
+import sqlite3
 import struct
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +17,16 @@ import pytest
 
 from servers.journal_databases import journal_dsn
 from suite import seed, sized
-from unanimity import CoordinationService, InvalidRequest, durable
+from unanimity import (
+    CoordinationService,
+    Inspector,
+    InvalidRequest,
+    JournalError,
+    Participant,
+    Saga,
+    durable,
+)
+from unanimity._observe.history.records import history_filter
 from workflow_journals import on_journal, quick_suspension, shows, until_suspended
 
 __all__ = ["on_journal", "quick_suspension"]
@@ -198,3 +209,57 @@ async def test_a_list_of_runs_does_not_depend_on_their_values(on_journal: Any) -
             await service.wait_for(run.id)
         found = [(it.workflow, it.state, it.labels) async for it in service.list_workflows()]
         assert found == [("convert", state, {"a": "b"}) for state in ("failed", "completed")]
+
+
+@pytest.mark.parametrize("on_journal", ["file", "postgres"], indirect=True)
+async def test_lists_and_states_decode_no_values(on_journal: Any, request: Any) -> None:
+    office, journal = Participant("office"), on_journal.keywords["journal"]
+    value = [DOCUMENT, 1234.5]
+
+    @office.step
+    async def copy(value: Any) -> Any:
+        return value
+
+    @durable.workflow
+    async def convert(value: Any) -> Any:
+        return value
+
+    async def views(it: Any) -> list[Any]:
+        outlines = history_filter(None, None, None, None, 10, outline=True)
+        rows = await it._history_rows(outlines, dict)
+        return [rows, list(await it.latency())]
+
+    async with CoordinationService({"office": office}, journal=journal, workflows=[convert]) as it:
+        await (await it.start_workflow(convert, value, id="run")).result()
+        saga = Saga("saga")
+        saga.step(copy.bind(value), compensation=None)
+        saga.step(copy.bind(1), id="second", compensation=None)
+        await saga.run(it, check=True)
+        whole = await it.history()
+    before = await views(Inspector(journal))
+    for row, record in zip(before[0], whole, strict=True):
+        keys = ("store", "type", "operation_id")
+        assert row["operations"] == [{key: it[key] for key in keys} for it in record.operations]
+        assert [it["state"] for it in row["steps"]] == [it.state for it in record.steps]
+
+    # Whoever decodes this number reports damage.
+    damaged = "replace(CAST({} AS TEXT), '1234.5', '1e999')"
+    operations, steps = damaged.format("operations"), damaged.format("steps_summary")
+    update = "UPDATE coordination_transactions SET operations = {}, steps_summary = {}"
+    update += " WHERE coordination_id IN ('run', 'saga')"
+    if journal.startswith("postgres"):
+        # The server must not even send the operations.
+        update = update.format(f"to_json({operations})", f"{steps}::json")
+        request.getfixturevalue("postgres").query(journal.rpartition("/")[2], update)
+    else:
+        with closing(sqlite3.connect(journal)) as file, file:
+            file.execute(update.format(operations, steps))
+    inspector = Inspector(journal)
+    assert await views(inspector) == before
+    assert [(it.id, it.state) for it in await inspector.runs()] == [("run", "completed")]
+    async with on_journal(workflows=[]) as service:
+        assert await views(service) == before
+        assert (await service.wait_for("run")).success
+        for id in ("run", "saga"):
+            with pytest.raises(JournalError):
+                await service.describe(id)

@@ -20,6 +20,7 @@ mod jsonb;
 mod omitted;
 mod packed;
 mod plain_json;
+pub mod summaries;
 mod typed;
 
 pub use floats::Floats;

@@ -16,7 +16,7 @@ use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
+use crate::model::value::{Value, summaries};
 use crate::model::workflow::census::{CensusQuery, RunCount};
 use crate::model::workflow::queue::QueueLoad;
 use crate::protocol::replica::{
@@ -232,7 +232,17 @@ fn put_event(tables: &Transaction<'_>, entry: i64, event: &StreamEvent) -> Resul
 }
 
 pub(super) fn coordination_in(row: &Row<'_>) -> Result<Arc<Coordination>> {
-    let Body { owner, epoch, order, events_through, records } = read(row, 0)?;
+    coordination_of(read(row, 0)?)
+}
+
+/// Like [`coordination_in`], without arguments, results and the entries of a history.
+fn summary_in(row: &Row<'_>) -> Result<Arc<Coordination>> {
+    let json = summaries::of_archived(row.get_ref(0)?.as_str().map_err(invalid)?);
+    coordination_of(serde_json::from_str(&json).map_err(invalid)?)
+}
+
+fn coordination_of(body: Body) -> Result<Arc<Coordination>> {
+    let Body { owner, epoch, order, events_through, records } = body;
     let Some((_, Record::Begin { request, .. })) = records.first() else {
         return Err(invalid(std::io::Error::other("a coordination has no begin record")));
     };
@@ -318,6 +328,7 @@ impl Archive for NodeArchive {
         &self,
         key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
+        is_summary: bool,
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     ) {
         let all =
@@ -326,7 +337,8 @@ impl Archive for NodeArchive {
                       WHERE k.checksum = ?2 AND k.began <= ?1 AND c.number = k.number \
                       AND c.began = k.began ORDER BY k.began DESC, k.number DESC";
         let until = until.map_or(i64::MAX, |until| until.0);
-        let visit = |row: &Row<'_>| Ok(visit(coordination_in(row)?));
+        let decode = if is_summary { summary_in } else { coordination_in };
+        let visit = |row: &Row<'_>| Ok(visit(decode(row)?));
         match key {
             Some(RunKey::State(state, store)) => {
                 let of_workflow = if store.is_some() { "s.workflow = ?3" } else { "?3 IS NULL" };

@@ -156,7 +156,7 @@ impl Node {
 fn check_index(archive: &NodeArchive) -> usize {
     let found = |key| {
         let mut found = Vec::new();
-        archive.visit_latest(key, None, &mut |it| {
+        archive.visit_latest(key, None, true, &mut |it| {
             found.push(Arc::clone(&it.request));
             true
         });

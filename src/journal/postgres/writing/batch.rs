@@ -39,11 +39,14 @@ const REVOKING_TICKETS: &str =
     "SELECT pg_advisory_xact_lock('coordination_transactions'::regclass::oid::int, -1)";
 
 /// The statements that write a batch.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct Statements {
     /// Whether there is a column for binary data outside the JSON.
     pub(crate) has_bytes: bool,
     /// Whether the session has a `lock_timeout`.
     pub(crate) limits_lock_waits: bool,
+    /// Whether the rows of open sagas may omit their large results.
+    pub(crate) leaves_out_results: bool,
     has_events: bool,
     prepared: Prepared,
 }
@@ -56,7 +59,13 @@ pub(crate) async fn prepare(
 ) -> Result<Statements> {
     let (prepared, batch) = (Prepared::default(), Batch::default());
     prepared.get(connection, &batch.compose()).await?;
-    Ok(Statements { has_bytes, limits_lock_waits: false, has_events, prepared })
+    Ok(Statements {
+        has_bytes,
+        limits_lock_waits: false,
+        leaves_out_results: false,
+        has_events,
+        prepared,
+    })
 }
 
 /// What the server reports about a batch.
@@ -121,7 +130,7 @@ async fn write_batch<'a>(
     changes: impl Iterator<Item = &'a RowChange>,
 ) -> Result<Written> {
     for change in changes {
-        batch.push(change)?;
+        batch.push(change, statements.leaves_out_results)?;
     }
     if !batch.events.is_empty() && !statements.has_events {
         return Err(StorageError::InvalidData("it has no event tables".to_owned()));
@@ -278,7 +287,7 @@ fn has_same_state(before: &StoredCoordination, after: &StoredCoordination) -> bo
 }
 
 impl<'a> Batch<'a> {
-    fn push(&mut self, change: &'a RowChange) -> Result<()> {
+    fn push(&mut self, change: &'a RowChange, leaves_out_results: bool) -> Result<()> {
         let stored = &change.stored;
         match &change.before {
             None => {
@@ -291,7 +300,7 @@ impl<'a> Batch<'a> {
                 }
                 self.buckets.extend(buckets_of(request));
                 self.begins.push(change, (columns.operations, columns.metadata));
-                self.begun.push(stored, change.version)?;
+                self.begun.push(stored, change.version, leaves_out_results)?;
                 self.operations.push(stored, columns.bodies);
                 self.first_progress.push(stored, None);
                 if request.kind == CoordinationType::EventSourcing && !self.has_events {
@@ -303,7 +312,7 @@ impl<'a> Batch<'a> {
                 self.has_new_state |= !has_same_state(before, stored);
                 self.ended.extend(change.is_ended().then_some(stored.request.id.as_str()));
                 self.versions_before.push(change.version_before);
-                self.changed.push(stored, change.version)?;
+                self.changed.push(stored, change.version, leaves_out_results)?;
                 // In two-phase commit, the operation results only arrive with the end record.
                 if change.is_ended() || !stored.steps.is_empty() {
                     self.changed_progress.push(stored, Some(before));
@@ -406,7 +415,12 @@ impl<'a> BeginColumns<'a> {
 }
 
 impl<'a> StateColumns<'a> {
-    fn push(&mut self, stored: &'a StoredCoordination, version: i64) -> Result<()> {
+    fn push(
+        &mut self,
+        stored: &'a StoredCoordination,
+        version: i64,
+        leaves_out_results: bool,
+    ) -> Result<()> {
         let reason = stored.reason.as_ref();
         self.ids.push(stored.request.id.as_str());
         self.versions.push(version);
@@ -421,7 +435,9 @@ impl<'a> StateColumns<'a> {
         self.reason_messages.push(reason.map(|reason| without_nul(&reason.message)));
         self.outcomes.push(stored.outcome.as_ref().map(json).transpose()?);
         self.stores.push(json(&stored.stores)?);
-        self.steps.push(row::steps_summary(stored).map_err(|error| invalid(&error))?);
+        // The records are found by the id of their coordination, so they need no place.
+        let steps = row::steps_summary(stored, |_| leaves_out_results.then_some(0));
+        self.steps.push(steps.map_err(|error| invalid(&error))?);
         Ok(())
     }
 }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use super::statement::Parameter;
 use super::validation::{CachedCoordination, RowChange, View};
 use crate::journal::postgres::error::{Connection, Result, StorageError};
-use crate::journal::postgres::table::{COLUMNS, StoredRow, get};
+use crate::journal::postgres::table::{COLUMNS, StoredRow, get, restore_results};
 use crate::journal::postgres::values::Timestamptz;
 use crate::journal::queue::Pending;
 use crate::journal::{StoredCoordination, fold, row};
@@ -221,8 +221,10 @@ pub(crate) async fn lock(
     let (names, versions): (Vec<&str>, Vec<i64>) =
         ids.iter().map(|id| (id.as_str(), view.get(*id).map_or(0, |it| it.version))).unzip();
     connection.begin(IDLE_LIMIT).await?;
-    for row in connection.query_prepared(&SQL, &[&names, &versions]).await? {
-        let StoredRow { stored, version, .. } = StoredRow::read(&row)?;
+    let rows = connection.query_prepared(&SQL, &[&names, &versions]).await?;
+    let mut rows = rows.iter().map(StoredRow::read).collect::<Result<Vec<_>>>()?;
+    restore_results(connection, &mut rows).await?;
+    for StoredRow { stored, version, .. } in rows {
         view.insert(
             stored.request.id.clone(),
             CachedCoordination { stored: Arc::new(stored), version },

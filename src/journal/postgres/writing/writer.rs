@@ -372,6 +372,8 @@ impl<'a> Writer<'a> {
             Some((connection, statements)) => {
                 // The column may have been added since the connection was opened.
                 statements.has_bytes = self.inner.has_bytes.load(Ordering::Relaxed);
+                statements.leaves_out_results =
+                    self.inner.leaves_out_results.load(Ordering::Relaxed);
                 Ok(connection)
             }
             None => Err(StorageError::Unavailable("not connected".to_owned())),

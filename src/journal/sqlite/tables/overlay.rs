@@ -67,7 +67,11 @@ impl Overlay {
             if !table::may_match(connection, row, filter)? {
                 continue;
             }
-            let stored = table::read(connection, row)?;
+            let stored = if filter.omits_values() {
+                table::read_summary(row)?
+            } else {
+                table::read(connection, row)?
+            };
             while let Some(later) = ahead.next_if(|later| later.created_at >= stored.created_at) {
                 found.push(later);
             }

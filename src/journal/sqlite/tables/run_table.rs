@@ -175,7 +175,8 @@ pub(crate) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<St
             statement.query_and_then(params_from_iter(parameters), id_in)?.collect::<Result<_>>()?
         }
     };
-    Ok(filter.select(table::find_all(connection, &ids)?))
+    let find = if filter.is_summary { table::find_summaries } else { table::find_all };
+    Ok(filter.select(find(connection, &ids)?))
 }
 
 /// Counts the runs of the journal at `path`.

@@ -8,10 +8,12 @@ use serde::de::DeserializeOwned;
 use super::argument_rows;
 use crate::journal::row::{self, CoordinationRow};
 use crate::journal::sqlite::error::{Result, StorageError};
+use crate::journal::sqlite::log;
 use crate::journal::texts::SEARCHED_COLUMNS;
-use crate::journal::{HistoryFilter, StoredCoordination};
+use crate::journal::{HistoryFilter, StoredCoordination, results};
 use crate::model::ids::{CoordinationId, IdError};
 use crate::model::time::Timestamp;
+use crate::model::value::summaries;
 
 /// The columns that [`read`] needs.
 pub(crate) const COLUMNS: &str = "coordination_id, coordination_type, participating_stores, \
@@ -49,7 +51,7 @@ pub(crate) fn find(
         .transpose()
 }
 
-/// Like [`find`], without the operations and the metadata.
+/// Like [`find`], without the operations, the metadata and the results.
 pub(crate) fn find_state(
     connection: &Connection,
     id: &CoordinationId,
@@ -57,7 +59,7 @@ pub(crate) fn find_state(
     let columns =
         COLUMNS.replace("operations", "'[]'").replace("metadata", "'{}'").replace("bytes", "NULL");
     let sql = format!("SELECT {columns} FROM coordination_transactions WHERE coordination_id = ?1");
-    connection.prepare_cached(&sql)?.query_and_then([id.as_str()], read_alone)?.next().transpose()
+    connection.prepare_cached(&sql)?.query_and_then([id.as_str()], read_summary)?.next().transpose()
 }
 
 /// Loads the rows with these ids. Uses a single statement, because each statement reacquires the
@@ -66,13 +68,29 @@ pub(crate) fn find_all(
     connection: &Connection,
     ids: &[CoordinationId],
 ) -> Result<Vec<StoredCoordination>> {
+    select(connection, ids, |row| read(connection, row))
+}
+
+/// Like [`find_all`], with [`read_summary`].
+pub(crate) fn find_summaries(
+    connection: &Connection,
+    ids: &[CoordinationId],
+) -> Result<Vec<StoredCoordination>> {
+    select(connection, ids, read_summary)
+}
+
+fn select(
+    connection: &Connection,
+    ids: &[CoordinationId],
+    read: impl Fn(&Row<'_>) -> Result<StoredCoordination>,
+) -> Result<Vec<StoredCoordination>> {
     let ids =
         serde_json::to_string(ids).map_err(|error| StorageError::Corrupt(error.to_string()))?;
     let sql = format!(
         "SELECT {COLUMNS} FROM json_each(?1) CROSS JOIN coordination_transactions \
          ON coordination_id = value"
     );
-    connection.prepare_cached(&sql)?.query_and_then([ids], |row| read(connection, row))?.collect()
+    connection.prepare_cached(&sql)?.query_and_then([ids], read)?.collect()
 }
 
 /// Creates the index that separates suspended runs from other open coordinations.
@@ -97,14 +115,28 @@ pub(crate) fn has_sleepers(connection: &Connection) -> Result<bool> {
 
 /// Decodes a row selected with [`COLUMNS`].
 pub(crate) fn read(connection: &Connection, row: &Row<'_>) -> Result<StoredCoordination> {
-    let mut stored = read_alone(row)?;
+    let mut stored = read_alone(row, text(row, 3)?, text(row, 18)?)?;
     argument_rows::restore(connection, &mut stored)?;
+    // The statement that has selected the row is still active, so both reads share a snapshot.
+    let places: Vec<i64> = results::missing(&stored).map(|(_, place)| place).collect();
+    if !places.is_empty() {
+        let records = places.into_iter().map(|place| log::record_at(connection, place));
+        let records = records.filter_map(Result::transpose).collect::<Result<Vec<_>>>()?;
+        results::restore(&mut stored, records).map_err(StorageError::Corrupt)?;
+    }
     Ok(stored)
 }
 
-fn read_alone(row: &Row<'_>) -> Result<StoredCoordination> {
+/// Like [`read`], but decodes neither the values of operations nor results.
+pub(crate) fn read_summary(row: &Row<'_>) -> Result<StoredCoordination> {
+    let operations = summaries::of_operations(text(row, 3)?);
+    read_alone(row, &operations, &summaries::of_steps(text(row, 18)?))
+}
+
+fn read_alone(row: &Row<'_>, operations: &str, steps: &str) -> Result<StoredCoordination> {
     let id: String = row.get(0)?;
-    read_columns(row, &id).map_err(|error| error.in_row("coordination_transactions", &id))
+    read_columns(row, &id, operations, steps)
+        .map_err(|error| error.in_row("coordination_transactions", &id))
 }
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
@@ -121,17 +153,22 @@ pub(crate) fn may_match(
             return Ok(true);
         }
     }
-    // The row may lack the arguments of a run.
-    Ok(argument_rows::may_be_elsewhere(text(row, 3)?)
+    // The row may lack the arguments of a run, or the results of a saga.
+    Ok((argument_rows::may_be_elsewhere(text(row, 3)?) || results::may_be_missing(text(row, 18)?))
         && texts.match_stored(&read(connection, row)?))
 }
 
-fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {
+fn read_columns(
+    row: &Row<'_>,
+    id: &str,
+    operations: &str,
+    steps_summary: &str,
+) -> Result<StoredCoordination> {
     let columns = CoordinationRow {
         id,
         kind: text(row, 1)?,
         stores: json("participating_stores", text(row, 2)?)?,
-        operations: text(row, 3)?,
+        operations,
         state: text(row, 4)?,
         timeout_us: row.get(5)?,
         consistency: text(row, 6)?,
@@ -149,7 +186,7 @@ fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {
         reason_message: row.get(15)?,
         outcome: optional_text(row, 16)?,
         stores_summary: text(row, 17)?,
-        steps_summary: text(row, 18)?,
+        steps_summary,
         locks: Vec::new(),
     };
     columns.decode().map_err(StorageError::Corrupt)

@@ -15,7 +15,7 @@
 //! record is applied; a row keeps the fencing token from the begin record, even if recovery has
 //! reacquired the lock.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use rusqlite::{Connection, OptionalExtension as _, Transaction, TransactionBehavior, params};
@@ -25,11 +25,11 @@ use super::{event_table, operation_table, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::error_message;
 use crate::journal::row::{self, RequestColumns};
-use crate::journal::runs;
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::log::{self, LogEntry};
 use crate::journal::sqlite::streams::AppendedEvents;
 use crate::journal::sqlite::view::{OpenRecord, Summary, View};
+use crate::journal::{results, runs};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::LockId;
 use crate::model::record::Record;
@@ -106,6 +106,8 @@ struct ProjectedCoordination {
     positions: Vec<i64>,
     /// The records of an open coordination up to the watermark.
     open_records: Vec<LogEntry>,
+    /// The positions of its results up to the watermark, by step, if its row may omit them.
+    result_positions: HashMap<usize, i64>,
     /// The history records and messages of a workflow run, as far as its row counts them.
     run_records: Vec<(Timestamp, Record)>,
     /// What a run keeps as of the watermark. Another process may still write an older row than
@@ -156,8 +158,13 @@ impl TableBatch {
                 kept.zip(runs::key_of(&it.record))
                     .is_none_or(|(kept, key)| runs::is_kept(kept, key))
             });
+            let logged = cached.records.iter().filter(|_| view.leaves_out_results);
+            let result_positions = logged
+                .take_while(|open| open.position <= watermark)
+                .filter_map(|open| Some((results::step_of(&open.record)?, open.position)));
             Some(ProjectedCoordination {
                 kept,
+                result_positions: result_positions.collect(),
                 run_records: run_records.map(|it| (it.at, it.record.clone())).collect(),
                 id: id.clone(),
                 last_position: cached.last_position(),
@@ -272,7 +279,7 @@ impl ProjectedCoordination {
         if !self.has_row {
             let columns = self.request_columns(transaction, stored, layout)?;
             reusing_pages(transaction, &stored.request, || {
-                upsert(transaction, stored, &columns, layout)
+                upsert(transaction, stored, (&columns, &self.result_positions), layout)
             })?;
             if layout.has_runs {
                 run_table::index(transaction, stored)?;
@@ -331,7 +338,7 @@ fn serialize_error(error: &serde_json::Error) -> StorageError {
 fn upsert(
     connection: &Connection,
     stored: &StoredCoordination,
-    columns: &RequestColumns,
+    (columns, result_positions): (&RequestColumns, &HashMap<usize, i64>),
     layout: Layout,
 ) -> Result<()> {
     let request = &stored.request;
@@ -357,7 +364,8 @@ fn upsert(
         stored.reason.as_ref().map(|reason| reason.message.as_str()),
         stored.outcome.as_ref().map(json).transpose()?,
         json(&stored.stores)?,
-        row::steps_summary(stored).map_err(|error| serialize_error(&error))?,
+        row::steps_summary(stored, |step| result_positions.get(&step).copied())
+            .map_err(|error| serialize_error(&error))?,
         columns.bytes,
     ];
     if layout.has_operations_view {

@@ -29,6 +29,8 @@ impl Level {
     pub const JOINS: Self = Self(2);
     /// Knows joining starts that stay open until their messages are read.
     pub const LOANS: Self = Self(3);
+    /// Reads the large results of an open saga from its records.
+    pub const RESULTS_IN_RECORDS: Self = Self(3);
     /// The level of this release.
     pub const CURRENT: Self = Self::LOANS;
 

@@ -80,10 +80,12 @@ pub trait Archive: Debug + Send + Sync {
 
     /// Visits inactive coordinations that started no later than `until`, newest first, while
     /// `visit` returns true. With a key, it may skip those that are not runs with that key.
+    /// A summary may lack arguments, results and the entries of a history.
     fn visit_latest(
         &self,
         key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
+        is_summary: bool,
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     );
 

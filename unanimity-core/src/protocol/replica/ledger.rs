@@ -108,6 +108,7 @@ impl Ledger {
         &self,
         key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
+        is_summary: bool,
         visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
     ) {
         let age = |it: &Coordination| (it.records.first().map(|(at, _)| *at), it.order);
@@ -119,7 +120,7 @@ impl Ledger {
         recent.sort_by_key(|it| Reverse(age(it)));
         let (mut recent, mut continues) = (recent.into_iter().peekable(), true);
         if let Some(archive) = &self.archive {
-            archive.visit_latest(key, until, &mut |old| {
+            archive.visit_latest(key, until, is_summary, &mut |old| {
                 if self.is_newer(&old.request.id) {
                     return true;
                 }
@@ -490,7 +491,7 @@ impl Ledger {
         let (mut decisions, mut coordinations) = (BTreeMap::new(), self.coordinations.clone());
         self.visit_decisions(&mut |id, made| drop(decisions.insert(id, made)));
         if let Some(archive) = &self.archive {
-            archive.visit_latest(None, None, &mut |old| {
+            archive.visit_latest(None, None, false, &mut |old| {
                 if !self.is_newer(&old.request.id) {
                     coordinations.insert(old.request.id.clone(), old);
                 }

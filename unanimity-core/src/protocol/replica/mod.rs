@@ -401,17 +401,19 @@ impl Replica {
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
     ) {
-        self.ledger.visit_latest(None, until, visit);
+        self.ledger.visit_latest(None, until, false, visit);
     }
 
     /// Like [`Self::visit_latest`], but may skip coordinations that are not runs with this key.
-    pub fn visit_runs(
+    /// A summary may lack arguments, results and the entries of a history.
+    pub fn visit_listed(
         &self,
         key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
+        is_summary: bool,
         visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
     ) {
-        self.ledger.visit_latest(key, until, visit);
+        self.ledger.visit_latest(key, until, is_summary, visit);
     }
 
     /// The open coordinations that are not suspended, in start order.
@@ -518,7 +520,7 @@ impl Replica {
 
     /// Visits everything that [`Replica::open_state`] excludes, without holding it all in memory.
     pub fn visit_archived(&self, visit: &mut dyn FnMut(Archived)) {
-        self.ledger.visit_latest(None, None, &mut |coordination| {
+        self.ledger.visit_latest(None, None, false, &mut |coordination| {
             if coordination.inactive_state().is_some() {
                 visit(Archived::Coordination(Arc::clone(coordination)));
             }
