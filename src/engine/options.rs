@@ -1,7 +1,9 @@
 //! The engine's limits and timeouts, with their defaults.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::engine::stores::outbox::OutboxGate;
 use crate::protocol::retry::Backoff;
 use crate::protocol::service_record::ServiceRecord;
 use crate::protocol::workflow::Settings;
@@ -52,6 +54,8 @@ pub struct Options {
     pub starts_without_stores: bool,
     /// What the service records about its lock manager. The engine adds the identities.
     pub service: Option<ServiceRecord>,
+    /// What the requests from outboxes must pass before they are submitted.
+    pub outbox_gate: Option<Arc<dyn OutboxGate>>,
 }
 
 impl Default for Options {
@@ -76,6 +80,7 @@ impl Default for Options {
             recovery_wait: Duration::from_secs(10),
             starts_without_stores: false,
             service: None,
+            outbox_gate: None,
         }
     }
 }

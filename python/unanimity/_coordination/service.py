@@ -454,6 +454,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,
             step_threads=group.threads,
+            outbox_gate=self._gate_for_outboxes(),
         )
         self._engine_metrics.source = self._coordinator
         if self._workflows is not None:
@@ -481,6 +482,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     def _open_endpoint(self) -> ControlEndpoint | None:
         """Open the control endpoint, if the service has one."""
+        raise NotImplementedError
+
+    def _gate_for_outboxes(self) -> object | None:
+        """Return what keeps the requests from outboxes away from protected blocks."""
         raise NotImplementedError
 
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
@@ -579,7 +584,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
         coordinator = self._coordinator_if_ready() or await self._ready()
-        passage = _WITHOUT_GATE if self._gate is None else self._gate.pass_at_once(request)
+        passage: AbstractContextManager[None] | None = _WITHOUT_GATE
+        if self._gate is not None:
+            passage = self._gate.pass_at_once(request.coordination_id, request.operations)
         if passage is None:
             return await self._coordinate(request, None)
         with passage:
@@ -1013,8 +1020,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Retry steps in order, each identified by its operation id and coordination id."""
         redrive, retried = partial(Coordinator.redrive, reason=reason), 0
         for some in batches(list(steps), _REDRIVE_BATCH_SIZE):
-            calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
-            retried += sum(await asyncio.gather(*calls))
+            await self._ready()
+            with await self._gate.passage_of_redrive(some) if self._gate else _WITHOUT_GATE:
+                calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
+                retried += sum(await asyncio.gather(*calls))
         return retried
 
     # ---- inspection ----------------------------------------------------------------------------

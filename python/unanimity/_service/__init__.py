@@ -25,6 +25,7 @@ from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
 from .._coordination.adapters import checked_stores
 from .._coordination.internals import Internals
+from .._coordination.protection.outbox import OutboxGate
 from .._coordination.protection.recovery import Recovery, resolve
 from .._coordination.protection.storage import ID_PREFIX, Storage, read_replaced
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
@@ -723,6 +724,10 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     def _open_endpoint(self) -> Endpoint | None:
         return endpoint_of(self, ConsoleSite())
+
+    def _gate_for_outboxes(self) -> OutboxGate | None:
+        storage = Storage.at(self._journal_location())
+        return None if storage is None else OutboxGate(self, storage)
 
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
         vars(self).update(_bound_stores=dict(self.stores), _replaced_stores={})

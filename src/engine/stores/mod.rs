@@ -5,6 +5,6 @@ pub(super) mod decision_copies;
 pub(super) mod last_resource;
 pub(super) mod late_stores;
 pub mod outages;
-pub(super) mod outbox;
+pub mod outbox;
 pub(super) mod pauses;
 pub mod whole_reads;

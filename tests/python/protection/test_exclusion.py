@@ -15,6 +15,7 @@ import pytest
 
 import forked
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
     CoordinationType,
     DeadlockDetected,
@@ -22,6 +23,7 @@ from unanimity import (
     LockTimeout,
     LockType,
     OperationResult,
+    Permanent,
     Saga,
     StoreError,
     TransactionAborted,
@@ -244,6 +246,90 @@ async def test_requests_publish_nothing_unless_a_block_is_near_their_data(monkey
         async with held_elsewhere(other, files("a"), facts()):
             await commit(service, "beside", put("b/1"), sql("DELETE FROM other"))
         await commit(service, "after", put("a/2"), sql("DELETE FROM facts"))
+
+
+@asynccontextmanager
+async def serving_outbox():
+    """Yield a service, and a function that writes a request to its outbox."""
+
+    async def write(id, *operations, kind=CoordinationType.EVENTUAL_CONSISTENCY, level="eventual"):
+        request = CoordinationRequest(id, kind, ["files"], list(operations), 100, level)
+        with closing(sqlite3.connect("rows.db", timeout=100)) as own, own:
+            await rows.outbox(own, request)
+
+    rows = SqliteStore("rows.db", serves_outbox=True)
+    async with CoordinationService({"files": FileStore("files"), "rows": rows}) as service:
+        yield service, write
+
+
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.TWO_PHASE_COMMIT, CoordinationType.EVENTUAL_CONSISTENCY]
+)
+async def test_a_request_in_an_outbox_waits_for_a_block_unless_that_awaits_it(kind):
+    async with serving_outbox() as (service, write):
+        async with held_elsewhere(service, files("a")):
+            await write("on the part", put("a/1"), kind=kind)
+            await write("beside it", put("b/1"), kind=kind)
+            await until(Path("files/b/1").exists)
+        assert (await service.wait_for("on the part")).success
+        assert Path("files/a/1").exists()
+        with suppress(Failure):
+            async with service.protect("job", files("a")):
+                await write("own", put("a/2"), kind=kind)
+                await service.wait_for("own")
+                await until(Path("files/a/2").exists)
+                raise Failure
+        assert not Path("files/a/2").exists() and await service.describe("own") is None
+
+
+async def test_the_first_block_waits_for_a_request_between_an_outbox_and_the_journal():
+    async with serving_outbox() as (service, write), opened() as other:
+        locks = await Internals(service).lock_manager()
+        held = await locks.acquire_lock("files", LockType.EXCLUSIVE, "test", 100)
+        await write("early", put("a/1"), level="strong")
+        await until(Internals(service).coordinator.active)
+        assert await other.describe("early") is None
+        with pytest.raises(LockTimeout):
+            async with other.protect("block", files("a"), timeout_seconds=0):
+                pass
+        await locks.release_lock(held.lock_id, "test")
+        async with other.protect("block", files("a")):
+            assert Path("files/a/1").exists()
+
+
+@pytest.mark.parametrize("id", ["mail", None])
+async def test_a_redrive_waits_for_a_block_and_a_block_for_the_redriven_step(id):
+    class Flaky(FileStore):
+        async def execute_operation(self, request):
+            if not is_fixed:
+                raise Permanent("not yet")
+            await may_end.wait()
+            return await super().execute_operation(request)
+
+    is_fixed, may_end = False, asyncio.Event()
+    options = {"coordination_type": CoordinationType.EVENTUAL_CONSISTENCY}
+    options["consistency_level"] = "eventual"
+    async with CoordinationService({"files": Flaky("files")}) as service:
+        await commit(service, "mail", put("a/1"), put("b/1"), **options)
+        while len(await service.dead_letters()) < 2:
+            await asyncio.sleep(0.01)
+        await commit(service, "queued", put("b/1"), **options)
+        is_fixed = True
+        async with held_elsewhere(service, files("a")):
+            task = asyncio.create_task(service.redrive("mail:0", id))
+            await asyncio.wait(
+                [task, waiting := asyncio.create_task(until_waiting(service))],
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            assert not waiting.cancel()
+        assert await task
+        with pytest.raises(LockTimeout):
+            async with service.protect("block", files("a"), timeout_seconds=0):
+                pass
+        async with service.protect("block", files("b"), timeout_seconds=0):
+            may_end.set()
+        async with service.protect("block", files("a")):
+            assert Path("files/a/1").exists()
 
 
 async def test_a_locked_key_is_read_after_the_restore():

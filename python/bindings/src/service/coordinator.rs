@@ -27,6 +27,7 @@ use unanimity::participants::Attachment;
 
 use crate::callbacks::call::Caller;
 use crate::callbacks::enlisted::EnlistedTransaction;
+use crate::callbacks::outbox_gate::PythonGate;
 use crate::callbacks::ports::{PythonAlerting, PythonListeners};
 use crate::events::EventBus;
 use crate::observe::metric_values::{self, Sources};
@@ -116,7 +117,7 @@ impl Coordinator {
     #[new]
     #[pyo3(signature = (
         bridge, *, journal, stores, config, consensus, lock_manager, event_bus, durable_bus,
-        metrics, alerting, is_measured, tracer, step_threads
+        metrics, alerting, is_measured, tracer, step_threads, outbox_gate = None
     ))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python constructor's keywords")]
     fn new(
@@ -133,6 +134,7 @@ impl Coordinator {
         is_measured: bool,
         tracer: Option<PyRef<'_, Tracer>>,
         step_threads: &StepThreads,
+        outbox_gate: Option<Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let shared = Arc::clone(&bridge.get().shared);
         let traces = tracer.map(|tracer| Arc::clone(&tracer.0));
@@ -154,10 +156,12 @@ impl Coordinator {
         let listener_counts = listeners.counts();
         let node = consensus::status_of(consensus.as_ref());
         let counts = is_measured.then(|| Arc::clone(&tally) as Arc<dyn Observer>).into_iter();
+        let gate = outbox_gate.map(|gate| PythonGate::adapt(&shared, &gate)).transpose()?;
+        let outbox_gate = gate.map(|gate| Arc::new(gate) as _);
         let arguments = StartArguments {
             journal: journal.unwrap_or_default(),
             journal_options: start::journal_options(config)?,
-            options: start::options(config)?,
+            options: engine::Options { outbox_gate, ..start::options(config)? },
             stores: named,
             native_stores,
             decider,

@@ -3,5 +3,6 @@
 `block` saves the parts, `restoring` writes them back if `evidence` allows it, and `recovery` finds
 the blocks of dead processes. `storage` has their files. `kinds`, `files`, `rows` and `points` read
 the stores. `gate` keeps other work away from the parts, by the `scopes` in its `entries` and on
-its `board`. `membership` says which work is a block's own, and `ledger` makes that share its fate.
+its `board`, and `outbox` connects it to the engine. `membership` says which work is a block's own,
+and `ledger` makes that share the block's fate.
 """

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -50,7 +50,7 @@ from .scopes import (
     writes_of,
     writes_to_tables,
 )
-from .storage import RESTORE_PREFIX, Record, Storage
+from .storage import RESTORE_PREFIX, Claim, Record, Storage
 from .waiting import Patience
 
 if TYPE_CHECKING:
@@ -106,6 +106,7 @@ class Turn:
         """The open blocks to which it belongs."""
         self.writes: list[Write] = []
         """What a request may change."""
+        self.is_in_outbox = False
         self._gate = gate
         self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
         if seconds is None:
@@ -166,6 +167,8 @@ class Turn:
         if strangers := [it for it in blocks if it.id not in own.parents]:
             self.join(members_waiting(gate.storage.journal))
             await self._join_through_runs(strangers)
+            if self.is_in_outbox:
+                own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
         outer = [it for it in everything if it.id in own.parents]
         running = [it for it in outer if it.state == ACTIVE]
         # A failed block waits for the nested ones on its parts, which must be able to finish.
@@ -304,15 +307,14 @@ class Gate:
     # ---- requests ------------------------------------------------------------------------------
 
     def pass_at_once(
-        self, request: CoordinationRequest, enlisted: _Enlisted | None = None
+        self, id: object, operations: object, enlisted: _Enlisted | None = None
     ) -> AbstractContextManager[None] | None:
         """Return the passage of a request that no block concerns. Others need `coordinate`."""
-        id = request.coordination_id
         if not self._stores or not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
             return _FREE
         if self._is_used and is_in_block():
             return None
-        targets = targets_of(self._outlines, request.operations)
+        targets = targets_of(self._outlines, operations)
         if enlisted is not None and enlisted[0] in self._outlines:
             targets.append(enlisted)
         if not targets:
@@ -347,13 +349,19 @@ class Gate:
         return self.storage.is_marked(id) or any(self._must_reopen(it, False) for it in stores)
 
     async def _pass(
-        self, id: str, writes: list[Write], seconds: float | None, *, may_repeat: bool = True
+        self,
+        id: str,
+        writes: list[Write],
+        seconds: float | None,
+        *,
+        may_repeat: bool = True,
+        is_in_outbox: bool = False,
     ) -> Turn | None:
         """Wait until no other block is in the way of these writes. The caller must withdraw."""
         if not (scopes := [it.scope for it in writes if it.scope is not None]):
             return None
         turn = Turn(self, Entry(mint(), id, False, scopes), seconds)
-        turn.writes = writes
+        turn.writes, turn.is_in_outbox = writes, is_in_outbox
         try:
             while not await turn.try_to_pass():
                 if may_repeat and await self._is_final(id):
@@ -408,10 +416,10 @@ class Gate:
 
         `enlisted` is a store, and the tables that its connection has changed if they are known.
         """
-        if (at_once := self.pass_at_once(request, enlisted)) is not None:
+        id, service = request.coordination_id, self.service
+        if (at_once := self.pass_at_once(id, request.operations, enlisted)) is not None:
             with at_once:
                 return await submit()
-        id, service = request.coordination_id, self.service
         outlines = outlines_of(self._stores)
         writes = writes_of(outlines, request.operations)
         for operation in request.operations if writes else ():
@@ -431,22 +439,65 @@ class Gate:
             return _not_started(request, error)
         if turn is None:
             return await submit()
-        withdraw = partial(self.entries.withdraw, turn.entry)
-        with ExitStack() as stack:
-            stack.callback(withdraw)
+        with self._passage_after(turn):
             if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
                 return refusal
             await self.reopen_folders([it.store for it in writes], creates=False)
             unsure = await self._add_to_ledgers(turn, writes)
-            stack.pop_all()
-        passage = Passage(self, turn.entry.id, id, withdraw)
-        passage.parents = turn.entry.parents
-        with passage:
             result = await submit()
             for block, before in unsure:
                 if result.success and before and before == await _fingerprint(block, service):
                     await self.ledger(block.id).add_untouched(id)
         return result
+
+    def _passage_after(self, turn: Turn) -> Passage:
+        entry = turn.entry
+        passage = Passage(self, entry.id, entry.name, partial(self.entries.withdraw, entry))
+        passage.parents = entry.parents
+        return passage
+
+    async def passage_of(
+        self, id: str, operations: object, seconds: float, *, is_in_outbox: bool = False
+    ) -> AbstractContextManager[None]:
+        """Wait for the passage of operations that the engine submits or resumes itself."""
+        if (at_once := self.pass_at_once(id, operations)) is not None:
+            return at_once
+        writes = self._writes_of(operations)
+        turn = await self._pass(id, writes, seconds, may_repeat=False, is_in_outbox=is_in_outbox)
+        if turn is None:
+            return _FREE
+        try:
+            await self.reopen_folders([it.store for it in writes], creates=False)
+            await self._add_to_ledgers(turn, writes)
+        except BaseException:
+            self.entries.withdraw(turn.entry)
+            raise
+        return self._passage_after(turn)
+
+    async def passage_of_redrive(
+        self, steps: Sequence[tuple[str, str | None]]
+    ) -> AbstractContextManager[None]:
+        """Wait for the blocks in the way of parked steps, given by operation and coordination."""
+        everything = [{"store": it} for it in self._stores]
+        if (at_once := self.pass_at_once(steps[0][1] or mint(), everything)) is not None:
+            return at_once
+        internals, names = Internals(self.service), {name for name, _ in steps}
+        ids = {id for _, id in steps if id is not None}
+        if any(id is None for _, id in steps):
+            letters = await internals.dead_letter_rows(None, None)
+            ids |= {it["coordination_id"] for it in letters if it["operation_id"] in names}
+        records = [record for id in sorted(ids) if (record := await internals.describe(id))]
+        # A saga continues with its other steps.
+        operations = [
+            operation
+            for record in records
+            for operation in record.operations
+            if record.coordination_type in _SAGAS or operation.get("operation_id") in names
+        ]
+        if not operations:
+            return _FREE
+        id = records[0].coordination_id
+        return await self.passage_of(id, operations, internals.default_timeout)
 
     async def _add_to_ledgers(
         self, turn: Turn, writes: list[Write]
@@ -514,9 +565,16 @@ class Gate:
 
     @asynccontextmanager
     async def awaiting_run(self, id: str) -> AsyncIterator[None]:
-        """Find out whether the steps of a run that a block awaits have changed its parts."""
-        around = members_around(self.storage.journal)
-        blocks = [it for it in around if it.is_open and id in it.fingerprints]
+        """Surround a block's wait for a run or a request.
+
+        This finds out whether a run's steps have changed the parts, and lets a request that is
+        still in an outbox pass.
+        """
+        around = [it for it in members_around(self.storage.journal) if it.is_open]
+        if around and await Internals(self.service).status_of(id) is None:
+            for block in around:
+                await self.ledger(block.id).add_awaited(id)
+        blocks = [it for it in around if id in it.fingerprints]
         for block in blocks:
             await self.ledger(block.id).add_run(id, may_have_written=True)
         yield
@@ -537,6 +595,10 @@ class Gate:
         internals, scopes = Internals(self.service), entry.scopes
         outlines = outlines_of(self._stores)
         names = [name for name, it in outlines.items() if overlap([it.whole], scopes)]
+        # Until the first block, outboxes have no entries. They share this lock instead.
+        if os.access(self.storage.outbox_lock, os.F_OK):
+            await patience.take(claim := Claim(self.storage.outbox_lock), "a request of an outbox")
+            claim.release()
         while True:
             requests = self.entries.read(with_requests=bool(entry.parents))
             own = {it.name for it in requests if it.id in entry.parents and not it.is_block}
@@ -547,11 +609,12 @@ class Gate:
             }
             for name in names:
                 chosen = history_filter(None, None, name, None, _OPEN_MAX, only_open=True)
-                for record in map(
-                    CoordinationRecord.from_engine, await internals.history_rows(chosen)
-                ):
+                rows = await internals.history_rows(chosen)
+                records = [CoordinationRecord.from_engine(it) for it in rows]
+                parked = {key for it in records for key in _parked_keys(it)}
+                for record in records:
                     pending.pop(record.coordination_id, None)
-                    if meets(_remaining_operations(record)):
+                    if meets(_remaining_operations(record, parked)):
                         pending[record.coordination_id] = record.owner
             if not (waited := sorted(pending.keys() - own)):
                 return
@@ -573,16 +636,29 @@ def _may_be_calling(kind: CoordinationType) -> bool:
     return kind in _SAGAS and CURRENT.get() is not None
 
 
-def _remaining_operations(record: CoordinationRecord) -> list[dict[str, Any]]:
+def _key_of(operation: dict[str, Any]) -> str:
+    return repr((operation["store"], operation.get("key")))
+
+
+def _parked_keys(record: CoordinationRecord) -> list[str]:
+    """Return the keys on which eventual operations are waiting for an operator."""
+    if record.coordination_type is not CoordinationType.EVENTUAL_CONSISTENCY:
+        return []
+    pairs = zip(record.operations, record.steps, strict=False)
+    return [_key_of(operation) for operation, step in pairs if step.state == "parked"]
+
+
+def _remaining_operations(record: CoordinationRecord, parked: set[str]) -> list[dict[str, Any]]:
     """Return the operations that an open request may still execute without an operator."""
+    if record.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY:
+        done = {it.operation_id for it in record.steps if it.state in ("completed", "parked")}
+        left = (it for it in record.operations if it.get("operation_id") not in done)
+        return [it for it in left if it.get("key") is None or _key_of(it) not in parked]
     is_parked = record.state is TransactionState.FAILED or any(
         it.state == "parked" for it in record.steps
     )
     if is_parked or _may_be_calling(record.coordination_type):
         return []
-    if record.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY:
-        done = {it.operation_id for it in record.steps if it.state == "completed"}
-        return [it for it in record.operations if it.get("operation_id") not in done]
     if record.coordination_type in _SAGAS:
         return record.operations
     finished = {it.store for it in record.stores if it.acknowledged_at is not None}

@@ -55,6 +55,14 @@ class Ledger:
         """Record a request that may change the parts of a parked block. None has done so."""
         await self._add(later=id)
 
+    async def add_awaited(self, id: str) -> None:
+        """Record that the block is waiting for a request that may be in an outbox."""
+        await self._add(awaited=id)
+
+    def awaits(self, id: str) -> bool:
+        """Whether `add_awaited` has recorded this request."""
+        return any(it["awaited"] == id for it in self._lines("awaited"))
+
     def has_request(self, id: str) -> bool:
         """Whether a restore may undo this request."""
         return any(it["request"] == id for it in self._lines("request"))

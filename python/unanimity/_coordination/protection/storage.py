@@ -153,6 +153,7 @@ class Storage:
         self.journal = Path(journal).resolve()
         self.copies = Path(f"{self.journal}{SAVED}")
         self.log = self.copies if is_backup else Path(f"{self.journal}-log")
+        self.outbox_lock = self.log / "outbox.lock"
         self._is_folder_synced = False
 
     @classmethod
