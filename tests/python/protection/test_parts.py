@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import date
 from pathlib import Path
 
@@ -193,6 +193,22 @@ def test_values_come_back_exactly_even_if_they_have_left_the_filter(sql):
         run("""UPDATE "My t" SET "user" = 'eve'""")
         run('DELETE FROM "My t" WHERE a = 1')
     assert run('SELECT "user" FROM "My t" WHERE a = 2').fetchall() == [("eve",)]
+
+
+@pytest.mark.parametrize("value", ["'a'", "'a '", "'NULL'", "NULL"])
+def test_a_transaction_counts_as_undone_only_if_it_has_changed_the_rows(sql, value):
+    def update():
+        with service.transaction("update") as tx:
+            tx.on(rows).execute(f"UPDATE notes SET body = {value} WHERE id = 1")
+
+    service, rows, run = sql
+    run("CREATE TABLE notes (id INT PRIMARY KEY, who TEXT, body TEXT)")
+    run("INSERT INTO notes VALUES (1, 'ann', 'a'), (2, 'ann', NULL)")
+    with suppress(Failure), service.protect("ann", rows.part("notes", where={"who": "ann"})):
+        update()
+        raise Failure
+    with nullcontext() if value == "'a'" else pytest.raises(InvalidRequest):
+        update()
 
 
 def test_tables_that_cannot_be_restored_are_rejected(sql):

@@ -27,7 +27,7 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.gathers import Gathers, gathers_of_block
 from ..._stores.part import Part
 from ..internals import Internals
-from .entries import Entry
+from .entries import Entry, running_names
 from .evidence import Pulse, facts_of
 from .files import FolderPart
 from .gate import Gate, Turn
@@ -239,8 +239,7 @@ class Block:
         digest, budget = sha256(), Budget()
         try:
             for part in self._parts:
-                for key, value in sorted((await part.read(budget, ())).items()):
-                    digest.update(b"%a %d %s" % (key, len(value), value))
+                digest.update(sha256(await part.fingerprint(budget)).digest())
         except (UnanimityError, OSError):
             return None
         return digest.hexdigest()
@@ -287,10 +286,10 @@ class Block:
         await gate.reopen_folders(self._record.stores, creates=True)
         for part in self._parts:
             await stamp(part, self._journal_id)
-        running = {it.id for it in gate.entries.read(with_requests=False)}
-        for slot, other in self._storage.records().items():
+        running = running_names(gate.entries.read(with_requests=False))
+        for slot, other in self._storage.records(except_names=running).items():
             # A nested block that was not restored must not undo this one later.
-            if other.id not in running and overlap(gate.scopes_of(slot, other), scopes):
+            if overlap(gate.scopes_of(slot, other), scopes):
                 await gate.ledger(other.id).add_later_work(None)
         await in_thread(self._sync_and_end)
 

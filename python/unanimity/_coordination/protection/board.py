@@ -24,7 +24,6 @@ _ENDING = ".board"
 # The size of the slot, and the length and the checksum of its notice.
 _HEADER = Struct("<III")
 _SLOT_BYTES_MIN = 256
-_encode = json.JSONEncoder(check_circular=False, default=vars).encode
 
 
 class Board:
@@ -44,14 +43,14 @@ class Board:
         self._free: dict[int, list[int]] = defaultdict(list)
         self._slots: dict[str, tuple[int, int, int]] = {}
 
-    def add(self, heading: object, notice: object) -> str:
-        """Show a notice to all processes, and return its id. The heading must never change."""
+    def add(self, heading: object, notice: str) -> str:
+        """Show a notice in JSON, and return its id. The heading must never change."""
         if not self._end:
-            self._write(heading)
+            self._write(json.dumps(heading, default=vars))
         return self._write(notice)
 
-    def _write(self, notice: object) -> str:
-        text = _encode((self._count, notice)).encode()
+    def _write(self, notice: str) -> str:
+        text = f"[{self._count},{notice}]".encode()
         length = _HEADER.size + len(text)
         size = max(_SLOT_BYTES_MIN, 1 << length.bit_length())
         start = free.pop() if (free := self._free[size]) else self._new_slot(size)

@@ -12,13 +12,14 @@ import time
 from _thread import RLock
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from json.encoder import encode_basestring_ascii as quoted
 from pathlib import Path
 from typing import Any
 
 from ..._base.ids import mint
 from .board import Board, notices_in
 from .scopes import Outline, Scope, Target, scopes_of_targets
-from .storage import Claim, Storage, files_in, opened_like_folder
+from .storage import Claim, Storage, files_in, names_in, opened_like_folder
 
 WAITING, ACTIVE, CLOSING = "waiting", "active", "closing"
 
@@ -53,7 +54,7 @@ class Entries:
         self._announced: dict[str, str] = {}
         # Unlike that of `threading`, gevent does not replace it.
         self._lock = RLock()
-        self._published: dict[Path, Entry] = {}
+        self._published: dict[str, Entry] = {}
         self._owner = ""
         self._claim: Claim | None = None
 
@@ -73,7 +74,7 @@ class Entries:
                 claim = self._claim_of(self._owner)
                 self._claim = claim if claim.take() else None
             entry.owner, entry.state, entry.waits_for = self._owner, state, list(waits_for)
-            self._published[path := self._path(entry)] = entry
+            self._published[(path := self._path(entry)).name] = entry
             if not self._storage.copies.exists():
                 self._storage.make_folder()
             with opened_like_folder(draft := path.with_suffix(".new"), "wb") as file:
@@ -83,7 +84,7 @@ class Entries:
     def withdraw(self, entry: Entry) -> None:
         """Remove an entry, if it is published. Works in any thread."""
         with self._lock:
-            if self._published.pop(path := self._path(entry), None) is not None:
+            if self._published.pop((path := self._path(entry)).name, None) is not None:
                 path.unlink(missing_ok=True)
             if not self._published and self._claim is not None:
                 claim, self._claim = self._claim, None
@@ -91,7 +92,11 @@ class Entries:
 
     def announce(self, outlines: dict[str, Outline], name: str, targets: list[Target]) -> str:
         """Add the active entry of a request cheaply, and return its id."""
-        self._announced[id := self._board.add(outlines, (name, targets))] = name
+        # Quoting the strings is several times faster than `json.dumps` of the whole notice.
+        notice = quoted(name)
+        for store, it in targets:
+            notice += f",[{quoted(store)},{quoted(it) if type(it) is str else json.dumps(it)}]"
+        self._announced[id := self._board.add(outlines, f"[{notice}]")] = name
         return id
 
     def retract(self, id: str) -> None:
@@ -115,11 +120,11 @@ class Entries:
         """Return the entries of live services, and remove the others."""
         folders = [self._storage.log, *[self._storage.copies] * with_requests]
         found, is_alive = [], {}
-        for path in (it for folder in folders for it in files_in(folder, ".entry", ".new")):
-            if (own := self._published.get(path)) is not None:
+        for folder, name in ((at, it) for at in folders for it in names_in(at, ".entry", ".new")):
+            if (own := self._published.get(name)) is not None:
                 found.append(own)
                 continue
-            owner = path.name.partition(".")[0]
+            path, owner = folder / name, name.partition(".")[0]
             if owner not in is_alive:
                 is_alive[owner] = owner == self._owner or self._claim_of(owner).is_held()
             if not is_alive[owner]:
@@ -137,8 +142,8 @@ class Entries:
             Claim(path).is_held()
 
 
-def _entry_of(id: str, heading: dict[str, Any], notice: tuple[str, list[Target]]) -> Entry:
-    name, targets = notice
+def _entry_of(id: str, heading: dict[str, Any], notice: list[Any]) -> Entry:
+    name, *targets = notice
     outlines = {
         store: Outline(**it | {"whole": Scope(**it["whole"])}) for store, it in heading.items()
     }
@@ -153,6 +158,11 @@ def _read(path: Path) -> Entry | None:
         return None
     fields["scopes"] = [Scope(**it) for it in fields["scopes"]]
     return Entry(**fields)
+
+
+def running_names(entries: Iterable[Entry]) -> list[str]:
+    """Return the names whose records belong to these entries, which have their claims."""
+    return [it.name for it in entries if it.is_block and it.state != WAITING]
 
 
 def is_deadlock_victim(entry: Entry, entries: list[Entry]) -> bool:

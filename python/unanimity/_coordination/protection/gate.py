@@ -30,7 +30,7 @@ from ..._stores.names import _unwrapped
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
 from ..adapters import is_native_store
 from ..internals import Internals
-from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim
+from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names
 from .files import OWN_FOLDER, identity_of_folder
 from .ledger import Ledger, refusal_of_undone
 from .membership import Member, is_in_block, members_around, members_waiting
@@ -71,11 +71,17 @@ class Passage(Member):
 
     def __init__(self, gate: Gate, id: str, request_id: str, withdraw: Callable[[], None]) -> None:
         """Take over the entry with this id."""
-        super().__init__(id, gate.storage.journal)
+        # Every request pays for this, and the other fields of a member concern only blocks.
+        self.id, self.journal, self.parents, self.is_open = id, gate.storage.journal, [], False
         self._gate, self._request_id, self._withdraw = gate, request_id, withdraw
 
+    def __enter__(self) -> None:
+        if self._gate.calls_python:
+            super().__enter__()
+
     def __exit__(self, *error: Any) -> None:
-        super().__exit__()
+        if self._gate.calls_python:
+            super().__exit__()
         if isinstance(error[1], asyncio.CancelledError):
             run_later(self._withdraw_at_end(self._gate.service))
         else:
@@ -190,7 +196,7 @@ class Turn:
         known = {it.id for it in everything} | self._parked
         records = [
             (slot, it)
-            for slot, it in gate.storage.records().items()
+            for slot, it in gate.storage.records(except_names=running_names(everything)).items()
             if it.id not in known and overlap(gate.scopes_of(slot, it), own.scopes)
         ]
         return entries, records, everything
@@ -259,6 +265,8 @@ class Gate:
         """The names of the blocks whose size has been logged."""
         self.holders: dict[str, object] = {}
         """The task or thread that has called `hold`, by the id of its entry."""
+        self.calls_python = not all(map(is_native_store, service.stores.values()))
+        """Whether a request can run code that might begin a block."""
         self._service = ref(service)
         self._stores = {name: it for name, it in service.stores.items() if kind_of(_unwrapped(it))}
         self._copies = str(storage.copies)
@@ -340,8 +348,9 @@ class Gate:
     def _is_concerned(self, id: str, targets: list[Target]) -> bool:
         # A block's entry precedes its record, which ends after its marks and folders are written.
         if self.storage.has_blocks():
-            near = [it.scopes for it in self.entries.read(with_requests=False)]
-            near += [self.scopes_of(*it) for it in self.storage.records().items()]
+            blocks = self.entries.read(with_requests=False)
+            records = self.storage.records(except_names=running_names(blocks))
+            near = [it.scopes for it in blocks] + [self.scopes_of(*it) for it in records.items()]
             own = scopes_of_targets(self._outlines, targets)
             if any(overlap(it, own) for it in near):
                 return True
@@ -504,7 +513,7 @@ class Gate:
     ) -> list[tuple[Member, str | None]]:
         """Returns the blocks that must find out whether the request changes their parts."""
         id, service = turn.entry.name, self.service
-        members = {it.id: it for it in members_around(self.storage.journal)}
+        members = {it.id: it for it in members_around(self.storage.journal) if it.is_open}
         if not turn.blocks or await Internals(service).status_of(id) is not None:
             return []
         is_named = not any(id in it.generated_ids for it in members.values())
@@ -600,7 +609,7 @@ class Gate:
             await patience.take(claim := Claim(self.storage.outbox_lock), "a request of an outbox")
             claim.release()
         while True:
-            requests = self.entries.read(with_requests=bool(entry.parents))
+            requests = self.entries.read(with_requests=True) if entry.parents else []
             own = {it.name for it in requests if it.id in entry.parents and not it.is_block}
             pending: dict[str, Any] = {
                 it.coordination_id: None

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ..._base.forks import cached_property
 from ..._engine import values_from_json, values_to_json
 from ..._exceptions import InvalidRequest
 from ..._runtime.bridge import in_thread
@@ -85,7 +86,7 @@ class Kind(ABC):
         """Check this part against all parts of its block, which have been opened."""
         return
 
-    @property
+    @cached_property
     def scope(self) -> Scope:
         """What an opened part may have in common with others."""
         return scope_of_part(self.name, self.store, self.selection)
@@ -105,6 +106,11 @@ class Kind(ABC):
     @abstractmethod
     async def read(self, budget: Budget, keys: Collection[str] | None) -> Values:
         """Read the selection. A restore passes the saved `keys`, which may have left it."""
+
+    async def fingerprint(self, budget: Budget) -> bytes:
+        """Return bytes that are the same only while the part is."""
+        values = sorted((await self.read(budget, ())).items())
+        return b"".join(b"%a %d %s" % (key, len(value), value) for key, value in values)
 
     def decoded(self, value: bytes) -> Any:
         """Return a value as a put takes it."""

@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from ..._base.batches import batches
+from ..._base.forks import cached_property
 from ...stores import SqliteStore
 from .catalog import Reference, describe
 from .files import sync_path
 from .kinds import Budget, Kind, Operation, Values
 from .open_files import OpenFiles
-from .scopes import Scope
+from .scopes import Scope, scope_of_part
 
 _KEYS_PER_QUERY = 200
 _to_json = json.JSONEncoder(default=lambda blob: {"hex": blob.hex()}).encode
@@ -77,10 +78,11 @@ class RowsPart(Kind):
             )
         self.layout = {"key": self._key, "columns": [list(it) for it in table.columns.items()]}
 
-    @property
+    @cached_property
     def scope(self) -> Scope:
         """Add the columns, to which a statement may refer by their positions."""
-        return replace(super().scope, columns=[it.lower() for it in self._table.columns])
+        rows = scope_of_part(self.name, self.store, self.selection)
+        return replace(rows, columns=[it.lower() for it in self._table.columns])
 
     async def identify(self, *, adopts: bool) -> dict[str, str | None]:
         """Return the identity that transactions use too."""
@@ -169,6 +171,25 @@ class RowsPart(Kind):
             # Only the references to rows in the filter were checked.
             self._is_covered &= not (moved and self._table.references)
         return values
+
+    async def fingerprint(self, budget: Budget) -> bytes:
+        """Let the database encode the rows, which is many times faster."""
+        parameters: list[Any] = []
+        await self._check_size(condition := self._filter(parameters), parameters, budget)
+        columns = [_quoted(it) for it in self._table.columns]
+        if self._is_sqlite:
+            # `quote` ends a text at its first NUL.
+            form = "CASE typeof({0}) WHEN 'text' THEN 't' || hex({0}) ELSE quote({0}) END"
+            groups = (" || ',' || ".join(map(form.format, it)) for it in batches(columns, 100))
+            row, joined = " || ',' || ".join(f"({it})" for it in groups), "group_concat"
+        else:
+            row, joined = f"ROW({', '.join(columns)})::text", "string_agg"
+        [found] = await self.store.fetch(
+            f"SELECT {joined}(line, ';') AS lines FROM (SELECT {row} AS line FROM "
+            f"{self._table.name} WHERE {condition} ORDER BY {_quoted(*self._key)}) AS sorted",
+            parameters,
+        )
+        return str(found["lines"]).encode()
 
     async def _check_size(self, condition: str, parameters: list[Any], budget: Budget) -> None:
         """Let the database measure the rows. Their encoding is at least as large."""

@@ -43,9 +43,10 @@ class Scope:
 
     def overlaps(self, other: Scope) -> bool:
         """Whether the two may have data in common."""
-        if self.place != other.place or len({self.identity, other.identity} - {None}) > 1:
+        depth = min(len(self.path), len(other.path))
+        if self.place != other.place or self.path[:depth] != other.path[:depth]:
             return False
-        if any(own != theirs for own, theirs in zip(self.path, other.path, strict=False)):
+        if len({self.identity, other.identity} - {None}) > 1:
             return False
         fields = self.where.keys() & other.where.keys()
         return all(self._shares(it, other) for it in fields)
@@ -101,7 +102,7 @@ def scope_of_part(name: str, store: Any, selection: Mapping[str, Any]) -> Scope:
     """Return the scope of a part."""
     whole, kind = scope_of_store(name, store), kind_of(store)
     if kind == "files":
-        folder = Path(store._path).resolve() / selection.get("folder", "")
+        folder = Path(*whole.path, selection.get("folder", ""))
         return replace(whole, path=_components(folder))
     given = selection if kind == "custom" else selection.get("where", {})
     where = {}

@@ -20,7 +20,7 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
@@ -140,6 +140,7 @@ class Claim:
             lock.unlock()
 
 
+@lru_cache(maxsize=4096)
 def slot_of(name: str) -> str:
     """Return the stem of the files of a block's name."""
     return f"block-{sha256(name.encode()).hexdigest()[:32]}"
@@ -182,12 +183,13 @@ class Storage:
 
     def has_blocks(self) -> bool:
         """Whether any block is open or waiting."""
-        return bool(files_in(self.log, ".open", ".entry"))
+        return bool(names_in(self.log, ".open", ".entry"))
 
-    def records(self) -> dict[str, Record]:
+    def records(self, *, except_names: Iterable[str] = ()) -> dict[str, Record]:
         """Return the open blocks by slot."""
-        slots = [it.stem for it in files_in(self.log, ".open")]
-        return {slot: record for slot in slots if (record := self.record(slot))}
+        skipped = {*map(slot_of, except_names)}
+        slots = [it.removesuffix(".open") for it in names_in(self.log, ".open")]
+        return {it: record for it in slots if it not in skipped and (record := self.record(it))}
 
     def record(self, slot: str) -> Record | None:
         """Return the open block of a name."""
@@ -365,12 +367,17 @@ def read_replaced(path: Path) -> list[dict[str, Any]]:
     return list(_engine.values_from_json(_read(path).decode()))
 
 
-def files_in(folder: Path, *endings: str) -> list[Path]:
+def names_in(folder: Path, *endings: str) -> list[str]:
     """List the files with these endings, in a folder that need not exist."""
     try:
-        return [folder / it for it in os.listdir(folder) if it.endswith(endings)]  # noqa: PTH208
+        return [it for it in os.listdir(folder) if it.endswith(endings)]  # noqa: PTH208
     except (FileNotFoundError, NotADirectoryError):
         return []
+
+
+def files_in(folder: Path, *endings: str) -> list[Path]:
+    """Like `names_in`, but return paths."""
+    return [folder / it for it in names_in(folder, *endings)]
 
 
 def opened_like_folder(path: Path, mode: str) -> IO[bytes]:
