@@ -1,6 +1,7 @@
 """A block excludes other work on its parts, and its own work shares its fate."""
 
 import asyncio
+import fcntl
 import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -286,7 +287,7 @@ async def test_the_first_block_waits_for_a_request_between_an_outbox_and_the_jou
     async with serving_outbox() as (service, write), opened() as other:
         locks = await Internals(service).lock_manager()
         held = await locks.acquire_lock("files", LockType.EXCLUSIVE, "test", 100)
-        await write("early", put("a/1"), level="strong")
+        await write("early", put("a/1"), kind=CoordinationType.TWO_PHASE_COMMIT, level="strong")
         await until(Internals(service).coordinator.active)
         assert await other.describe("early") is None
         with pytest.raises(LockTimeout):
@@ -295,6 +296,22 @@ async def test_the_first_block_waits_for_a_request_between_an_outbox_and_the_jou
         await locks.release_lock(held.lock_id, "test")
         async with other.protect("block", files("a")):
             assert Path("files/a/1").exists()
+
+
+async def test_the_first_block_waits_for_the_lock_that_eventual_requests_share():
+    lock = Path("unanimity.db-log/outbox.lock")
+    async with serving_outbox() as (service, write):
+        await write("before", put("a/1"))
+        await until(Path("files/a/1").exists)
+        with lock.open() as shared:
+            fcntl.flock(shared, fcntl.LOCK_SH)
+            with pytest.raises(LockTimeout):
+                async with service.protect("block", files("b"), timeout_seconds=0):
+                    pass
+        async with service.protect("block", files("b")):
+            await write("after", put("a/2"))
+            await until(Path("files/a/2").exists)
+        assert not lock.exists()
 
 
 @pytest.mark.parametrize("id", ["mail", None])
