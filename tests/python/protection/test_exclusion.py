@@ -25,7 +25,6 @@ from unanimity import (
     LockType,
     OperationResult,
     Permanent,
-    Saga,
     StoreError,
     TransactionAborted,
     durable,
@@ -586,7 +585,10 @@ def test_another_request_in_the_pool_of_a_block_does_not_belong_to_it(kind):
     assert Path("files/a/1").exists()
 
 
-async def test_a_step_of_a_saga_does_not_wait_for_its_saga():
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
+)
+async def test_a_step_of_a_saga_does_not_wait_for_its_saga(kind):
     class Library:
         async def execute_operation(self, request):
             async with service.protect("index", files("a"), timeout_seconds=30):
@@ -598,15 +600,10 @@ async def test_a_step_of_a_saga_does_not_wait_for_its_saga():
 
     async with CoordinationService({"files": FileStore("files"), "library": Library()}) as service:
         for id in ("first block", "later block"):
-            saga = Saga(id)
-            saga.step(
-                "files",
-                "put",
-                {"key": "a/1", "value": ""},
-                compensation={"type": "delete", "key": "a/1"},
-            )
-            saga.step("library", "add", {}, compensation=None)
-            assert (await saga.run(service)).success
+            steps = [put("a/1"), {"store": "library", "type": "add"}]
+            steps = [{**it, "compensation": {"type": "delete", "key": "a/1"}} for it in steps]
+            request = CoordinationRequest(id, kind, ["files", "library"], steps, 100)
+            assert (await service.coordinate_transaction(request)).success
 
 
 async def test_a_transaction_on_a_parked_block_leaves_the_restore_to_an_operator():

@@ -175,6 +175,8 @@ class Turn:
             await self._join_through_runs(strangers)
             if self.is_in_outbox:
                 own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
+        if own.is_block and CURRENT.get() is not None:
+            await self._join_choreographies([it for it in met if not it.is_block])
         outer = [it for it in everything if it.id in own.parents]
         running = [it for it in outer if it.state == ACTIVE]
         # A failed block waits for the nested ones on its parts, which must be able to finish.
@@ -231,6 +233,13 @@ class Turn:
             record = await internals.describe(run)
             run = None if record is None else record.metadata.get(RUN_KEY)
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *self.runs]))
+
+    async def _join_choreographies(self, requests: list[Entry]) -> None:
+        """Their steps come from a bus, without a context, so the caller may be one of them."""
+        for request in (it for it in requests if it.id not in self.entry.parents):
+            record = await Internals(self._gate.service).describe(request.name)
+            if record and record.coordination_type is CoordinationType.SAGA_CHOREOGRAPHY:
+                self.entry.parents.append(request.id)
 
     async def _clear(self, slot: str, record: Record) -> bool:
         """Restore a block that no process is running. Returns whether it is out of the way."""
