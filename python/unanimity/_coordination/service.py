@@ -442,7 +442,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,
             stores=native,
-            config={**self._settings, **(self._workflows.settings if self._workflows else {})},
+            config={
+                **self._settings,
+                **(self._workflows.settings if self._workflows else {}),
+                "outbox_gate": self._gate_for_outboxes(),
+            },
             consensus=consensus,
             lock_manager=locks,
             event_bus=self.event_bus,
@@ -454,7 +458,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             is_measured=is_measured,
             tracer=None if self._tracing is None else self._tracing.native,
             step_threads=group.threads,
-            outbox_gate=self._gate_for_outboxes(),
         )
         self._engine_metrics.source = self._coordinator
         if self._workflows is not None:

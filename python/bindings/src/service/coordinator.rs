@@ -117,7 +117,7 @@ impl Coordinator {
     #[new]
     #[pyo3(signature = (
         bridge, *, journal, stores, config, consensus, lock_manager, event_bus, durable_bus,
-        metrics, alerting, is_measured, tracer, step_threads, outbox_gate = None
+        metrics, alerting, is_measured, tracer, step_threads
     ))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python constructor's keywords")]
     fn new(
@@ -134,7 +134,6 @@ impl Coordinator {
         is_measured: bool,
         tracer: Option<PyRef<'_, Tracer>>,
         step_threads: &StepThreads,
-        outbox_gate: Option<Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
         let shared = Arc::clone(&bridge.get().shared);
         let traces = tracer.map(|tracer| Arc::clone(&tracer.0));
@@ -156,7 +155,8 @@ impl Coordinator {
         let listener_counts = listeners.counts();
         let node = consensus::status_of(consensus.as_ref());
         let counts = is_measured.then(|| Arc::clone(&tally) as Arc<dyn Observer>).into_iter();
-        let gate = outbox_gate.map(|gate| PythonGate::adapt(&shared, &gate)).transpose()?;
+        let gate = config.get_item("outbox_gate")?.filter(|gate| !gate.is_none());
+        let gate = gate.map(|gate| PythonGate::adapt(&shared, &gate)).transpose()?;
         let outbox_gate = gate.map(|gate| Arc::new(gate) as _);
         let arguments = StartArguments {
             journal: journal.unwrap_or_default(),
