@@ -146,8 +146,8 @@ check-types:
 IN_MEMORY = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 >= 8 * 2^20 { print "TMPDIR=/dev/shm" }')
 # By default, nextest starts a copy of itself before each test, which only benefits Ctrl-Z.
 GATE_NEXTEST = $(IN_MEMORY) NEXTEST_DOUBLE_SPAWN=0 $(NEXTEST) $(ENGINE)
-# A Rust test of an optional server has the server in its name, or loops over all stores.
-RUST_INTEGRATIONS := test(/mysql|mariadb|nats|redis|^fencing::|^participants::(kill|step|step_kill)_test::/)
+# A Rust test of an optional server has the server in its name.
+RUST_INTEGRATIONS := test(/mysql|mariadb|nats|redis/)
 test-rust:
 	$(GATE_NEXTEST) -E 'not $(RUST_INTEGRATIONS)'
 

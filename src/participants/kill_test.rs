@@ -16,6 +16,7 @@ use super::mysql::MySqlStore;
 use super::redis::RedisStore;
 use super::redis_server_test::RedisServer;
 use super::sqlite::SqliteStore;
+use super::store_groups::{Group, in_each_group};
 use super::test_kit::{
     abort, answer, attach, commit, listed, map, prepare, prepare_call, put, refused, runtime,
 };
@@ -160,9 +161,8 @@ fn a_child_prepares_and_commits() {
     assert_eq!(commit(&*participant, "t"), Acknowledgement::Done);
 }
 
-#[test]
-fn after_a_death_at_any_point_a_commit_makes_the_change_whole_if_it_was_prepared() {
-    for case in &CASES {
+fn after_a_death_at_any_point_a_commit_makes_the_change_whole_if_it_was_prepared(group: Group) {
+    for case in CASES.iter().filter(|case| group.has(case.store)) {
         let folder = TempDir::new().unwrap();
         die_at(case, folder.path());
         let what = format!("{} at {}", case.store, case.point);
@@ -179,9 +179,8 @@ fn after_a_death_at_any_point_a_commit_makes_the_change_whole_if_it_was_prepared
     }
 }
 
-#[test]
-fn after_a_death_before_the_commit_an_abort_leaves_nothing() {
-    for case in CASES.iter().filter(|case| !case.is_applied) {
+fn after_a_death_before_the_commit_an_abort_leaves_nothing(group: Group) {
+    for case in CASES.iter().filter(|case| !case.is_applied && group.has(case.store)) {
         let folder = TempDir::new().unwrap();
         die_at(case, folder.path());
         let what = format!("{} at {}", case.store, case.point);
@@ -195,9 +194,8 @@ fn after_a_death_before_the_commit_an_abort_leaves_nothing() {
     }
 }
 
-#[test]
-fn another_process_cannot_prepare_what_is_held_here() {
-    for store in ["sqlite", "files", "redis"] {
+fn another_process_cannot_prepare_what_is_held_here(group: Group) {
+    for store in ["sqlite", "files", "redis"].into_iter().filter(|store| group.has(store)) {
         let folder = TempDir::new().unwrap();
         let participant = open(store, folder.path());
         assert_eq!(prepare(&*participant, "held", operations(store)), Vote::Commit);
@@ -227,4 +225,10 @@ fn a_child_is_refused() {
     let vote = answer(|reply| participant.prepare(call, reply));
     let reason = refused(vote);
     assert!(reason.contains("held by process") || reason.contains("'held'"), "{reason}");
+}
+
+in_each_group! {
+    after_a_death_at_any_point_a_commit_makes_the_change_whole_if_it_was_prepared
+    after_a_death_before_the_commit_an_abort_leaves_nothing
+    another_process_cannot_prepare_what_is_held_here
 }

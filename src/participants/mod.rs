@@ -94,6 +94,9 @@ mod step_kill_test;
 mod step_subject_test;
 #[cfg(all(test, feature = "mysql"))]
 mod step_test;
+#[cfg(all(test, feature = "mysql"))]
+#[path = "../../tests/engine/support/store_groups.rs"]
+mod store_groups;
 #[cfg(test)]
 mod test_kit;
 

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use super::files::FileStore;
 use super::kill_test::{mysql_at, redis_at};
 use super::sqlite::SqliteStore;
+use super::store_groups::{Group, in_each_group};
 use super::test_kit::{
     answer, attach, delete, failed, map, put, statement, step, with_compensation,
 };
@@ -129,9 +130,8 @@ fn passed_before(store: &str, point: &str) -> u32 {
     u32::from(store == "sqlite" && point == "store_step")
 }
 
-#[test]
-fn after_a_death_at_any_point_a_step_is_done_once_and_undone_once() {
-    for (store, point, stands) in CASES {
+fn after_a_death_at_any_point_a_step_is_done_once_and_undone_once(group: Group) {
+    for (store, point, stands) in CASES.into_iter().filter(|case| group.has(case.0)) {
         let folder = TempDir::new().unwrap();
         die_at(store, point, 1 + passed_before(store, point), folder.path());
         let participant = open(store, folder.path());
@@ -145,9 +145,8 @@ fn after_a_death_at_any_point_a_step_is_done_once_and_undone_once() {
     }
 }
 
-#[test]
-fn after_a_death_at_any_point_a_step_can_be_undone_whether_it_was_done_or_not() {
-    for (store, point, stands) in CASES {
+fn after_a_death_at_any_point_a_step_can_be_undone_whether_it_was_done_or_not(group: Group) {
+    for (store, point, stands) in CASES.into_iter().filter(|case| group.has(case.0)) {
         let folder = TempDir::new().unwrap();
         die_at(store, point, 1 + passed_before(store, point), folder.path());
         let participant = open(store, folder.path());
@@ -161,9 +160,8 @@ fn after_a_death_at_any_point_a_step_can_be_undone_whether_it_was_done_or_not() 
     }
 }
 
-#[test]
-fn after_a_death_while_it_is_undone_a_step_is_undone_once() {
-    for (store, point, stands) in CASES {
+fn after_a_death_while_it_is_undone_a_step_is_undone_once(group: Group) {
+    for (store, point, stands) in CASES.into_iter().filter(|case| group.has(case.0)) {
         let folder = TempDir::new().unwrap();
         die_at(store, point, 2 + passed_before(store, point), folder.path());
         let participant = open(store, folder.path());
@@ -189,4 +187,10 @@ fn a_step_that_a_dead_process_left_half_done_is_ended_before_anybody_else_looks(
         assert_eq!(answer, StepAnswer::Done { result: result("files", Compensate) }, "{point}");
         assert_eq!(changes("files", folder.path()), 1);
     }
+}
+
+in_each_group! {
+    after_a_death_at_any_point_a_step_is_done_once_and_undone_once
+    after_a_death_at_any_point_a_step_can_be_undone_whether_it_was_done_or_not
+    after_a_death_while_it_is_undone_a_step_is_undone_once
 }

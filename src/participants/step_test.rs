@@ -7,6 +7,7 @@ use tempfile::TempDir;
 use super::memory::MemoryStore;
 use super::sqlite::SqliteStore;
 use super::step_subject_test::{Change, Kind, Subject};
+use super::store_groups::{Group, in_each_group};
 use super::test_kit::{
     abort, answer, attach, commit, delete, failed, map, passing, prepare, put, statement, step,
     step_call, store_name, with_compensation,
@@ -16,8 +17,8 @@ use super::*;
 use Change::{Delete, Expect, Put};
 use Work::{Compensate, Execute};
 
-fn each(test: impl Fn(&mut Subject)) {
-    for kind in Kind::ALL {
+fn each(group: Group, test: impl Fn(&mut Subject)) {
+    for kind in group.among(Kind::ALL) {
         println!("{kind:?}");
         test(&mut Subject::new(kind));
     }
@@ -32,9 +33,8 @@ fn one_then_two(subject: &Subject) -> Value {
     with_compensation(subject.change("a", Put(1)), subject.change("a", Put(2)))
 }
 
-#[test]
-fn work_that_is_asked_twice_is_done_once_and_answers_as_the_first_time() {
-    each(|subject| {
+fn work_that_is_asked_twice_is_done_once_and_answers_as_the_first_time(group: Group) {
+    each(group, |subject| {
         let operation = one_then_two(subject);
         let first = step(subject.participant(), "c", Execute, operation.clone());
         assert_eq!(first, done(subject.result(Put(1), false)));
@@ -52,9 +52,8 @@ fn work_that_is_asked_twice_is_done_once_and_answers_as_the_first_time() {
     });
 }
 
-#[test]
-fn undoing_what_was_never_done_does_nothing_and_refuses_it_afterwards() {
-    each(|subject| {
+fn undoing_what_was_never_done_does_nothing_and_refuses_it_afterwards(group: Group) {
+    each(group, |subject| {
         let operation = one_then_two(subject);
         for _ in 0..2 {
             let undone = step(subject.participant(), "c", Compensate, operation.clone());
@@ -70,9 +69,8 @@ fn undoing_what_was_never_done_does_nothing_and_refuses_it_afterwards() {
     });
 }
 
-#[test]
-fn what_was_undone_is_not_done_again() {
-    each(|subject| {
+fn what_was_undone_is_not_done_again(group: Group) {
+    each(group, |subject| {
         let operation = one_then_two(subject);
         step(subject.participant(), "c", Execute, operation.clone());
         step(subject.participant(), "c", Compensate, operation.clone());
@@ -81,9 +79,8 @@ fn what_was_undone_is_not_done_again() {
     });
 }
 
-#[test]
-fn an_operation_that_failed_leaves_no_row_and_may_be_asked_again() {
-    each(|subject| {
+fn an_operation_that_failed_leaves_no_row_and_may_be_asked_again(group: Group) {
+    each(group, |subject| {
         let check = with_compensation(subject.change("a", Expect), Value::Null);
         let reason = failed(step(subject.participant(), "c", Execute, check.clone()));
         assert!(reason.contains("operation 'c:0'"), "{reason}");
@@ -95,9 +92,8 @@ fn an_operation_that_failed_leaves_no_row_and_may_be_asked_again() {
     });
 }
 
-#[test]
-fn a_compensation_that_fails_can_be_asked_again() {
-    each(|subject| {
+fn a_compensation_that_fails_can_be_asked_again(group: Group) {
+    each(group, |subject| {
         let operation = with_compensation(subject.change("a", Put(1)), subject.change("b", Expect));
         step(subject.participant(), "c", Execute, operation.clone());
         let reason = failed(step(subject.participant(), "c", Compensate, operation.clone()));
@@ -108,9 +104,8 @@ fn a_compensation_that_fails_can_be_asked_again() {
     });
 }
 
-#[test]
-fn operations_of_one_coordination_and_coordinations_of_one_operation_are_apart() {
-    each(|subject| {
+fn operations_of_one_coordination_and_coordinations_of_one_operation_are_apart(group: Group) {
+    each(group, |subject| {
         let operations = ["a", "b"].map(|key| subject.change(key, Put(1))).to_vec();
         let mut call = step_call("c", Execute, operations);
         for (index, other) in [(0, None), (1, Some(1))] {
@@ -124,9 +119,8 @@ fn operations_of_one_coordination_and_coordinations_of_one_operation_are_apart()
     });
 }
 
-#[test]
-fn two_journals_that_share_a_store_do_not_meet_in_the_barrier() {
-    each(|subject| {
+fn two_journals_that_share_a_store_do_not_meet_in_the_barrier(group: Group) {
+    each(group, |subject| {
         let operation = subject.change("a", Put(1));
         step(subject.participant(), "c", Execute, operation.clone());
         step(subject.participant(), "d", Execute, subject.change("a", Put(2)));
@@ -137,9 +131,8 @@ fn two_journals_that_share_a_store_do_not_meet_in_the_barrier() {
     });
 }
 
-#[test]
-fn a_compensation_can_use_what_its_operation_gave_also_when_the_answer_was_lost() {
-    each(|subject| {
+fn a_compensation_can_use_what_its_operation_gave_also_when_the_answer_was_lost(group: Group) {
+    each(group, |subject| {
         let own = |name: &str| {
             let path = Value::List(vec![name.into()]);
             map(&[("$result", "c:0".into()), ("path", path)])
@@ -158,9 +151,8 @@ fn a_compensation_can_use_what_its_operation_gave_also_when_the_answer_was_lost(
     });
 }
 
-#[test]
-fn an_operation_can_use_what_an_earlier_one_gave() {
-    each(|subject| {
+fn an_operation_can_use_what_an_earlier_one_gave(group: Group) {
+    each(group, |subject| {
         let taken = map(&[("$result", "c:0".into()), ("path", Value::List(vec![0.into()]))]);
         let operation = if subject.kind().is_sql() {
             statement("INSERT INTO t (k, v) VALUES ('a', ?)", vec![taken])
@@ -191,9 +183,8 @@ fn a_store_that_is_not_open_has_done_nothing() {
     );
 }
 
-#[test]
-fn native_stores_serve_every_type_but_event_sourcing() {
-    each(|subject| {
+fn native_stores_serve_every_type_but_event_sourcing(group: Group) {
+    each(group, |subject| {
         for kind in CoordinationType::ALL {
             let lacks = (kind == CoordinationType::EventSourcing).then_some("apply_event");
             assert_eq!(subject.participant().missing_for(kind), lacks);
@@ -201,9 +192,8 @@ fn native_stores_serve_every_type_but_event_sourcing() {
     });
 }
 
-#[test]
-fn only_a_compensation_in_the_stores_own_words_can_undo() {
-    each(|subject| {
+fn only_a_compensation_in_the_stores_own_words_can_undo(group: Group) {
+    each(group, |subject| {
         let can = |compensation: Option<Value>| {
             let operation = subject.change("a", Put(1));
             let operation = match compensation {
@@ -220,9 +210,8 @@ fn only_a_compensation_in_the_stores_own_words_can_undo() {
     });
 }
 
-#[test]
-fn an_id_whose_coordination_is_over_is_a_new_one_and_what_is_open_is_remembered() {
-    each(|subject| {
+fn an_id_whose_coordination_is_over_is_a_new_one_and_what_is_open_is_remembered(group: Group) {
+    each(group, |subject| {
         let operation = one_then_two(subject);
         let store = subject.participant();
         let call = step_call("over", Execute, vec![operation.clone()]);
@@ -244,9 +233,8 @@ fn an_id_whose_coordination_is_over_is_a_new_one_and_what_is_open_is_remembered(
     });
 }
 
-#[test]
-fn a_transaction_id_that_is_used_again_can_be_prepared_and_aborted() {
-    each(|subject| {
+fn a_transaction_id_that_is_used_again_can_be_prepared_and_aborted(group: Group) {
+    each(group, |subject| {
         let store = subject.participant();
         for value in [1, 2] {
             assert_eq!(prepare(store, "t", vec![subject.change("a", Put(value))]), Vote::Commit);
@@ -273,4 +261,20 @@ fn a_key_in_memory_that_is_prepared_is_neither_seen_nor_overwritten() {
     let answer = step(&store, "c", Execute, put("a", 2));
     assert_eq!(answer, done(map(&[("existed", Value::Bool(true))])));
     assert_eq!(prepare(&store, "t", vec![put("a", 3)]), Vote::Commit);
+}
+
+in_each_group! {
+    work_that_is_asked_twice_is_done_once_and_answers_as_the_first_time
+    undoing_what_was_never_done_does_nothing_and_refuses_it_afterwards
+    what_was_undone_is_not_done_again
+    an_operation_that_failed_leaves_no_row_and_may_be_asked_again
+    a_compensation_that_fails_can_be_asked_again
+    operations_of_one_coordination_and_coordinations_of_one_operation_are_apart
+    two_journals_that_share_a_store_do_not_meet_in_the_barrier
+    a_compensation_can_use_what_its_operation_gave_also_when_the_answer_was_lost
+    an_operation_can_use_what_an_earlier_one_gave
+    native_stores_serve_every_type_but_event_sourcing
+    only_a_compensation_in_the_stores_own_words_can_undo
+    an_id_whose_coordination_is_over_is_a_new_one_and_what_is_open_is_remembered
+    a_transaction_id_that_is_used_again_can_be_prepared_and_aborted
 }

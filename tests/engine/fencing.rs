@@ -16,12 +16,12 @@ use crate::support::mariadb::MariaDbServer;
 use crate::support::postgres::PostgresCluster;
 use crate::support::redis::RedisServer;
 use crate::support::seed::sized;
+use crate::support::store_groups::{Group, in_each_group};
 
 const LOCK: &str = "bank/it's 1";
 
-#[test]
-fn who_was_accepted_first_is_no_late_comer_when_modes_go_together() {
-    for kind in Kind::ALL {
+fn who_was_accepted_first_is_no_late_comer_when_modes_go_together(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let histories = [
@@ -44,9 +44,8 @@ fn who_was_accepted_first_is_no_late_comer_when_modes_go_together() {
     }
 }
 
-#[test]
-fn the_same_tokens_are_accepted_again_and_those_of_one_holder_go_together() {
-    for kind in Kind::ALL {
+fn the_same_tokens_are_accepted_again_and_those_of_one_holder_go_together(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let shown =
@@ -65,9 +64,8 @@ fn the_same_tokens_are_accepted_again_and_those_of_one_holder_go_together() {
     }
 }
 
-#[test]
-fn a_token_stays_raised_when_its_transaction_aborts() {
-    for kind in Kind::ALL {
+fn a_token_stays_raised_when_its_transaction_aborts(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let shown = [fence(LOCK, Exclusive, 7)];
@@ -79,9 +77,8 @@ fn a_token_stays_raised_when_its_transaction_aborts() {
     }
 }
 
-#[test]
-fn who_only_read_under_a_lock_refuses_a_late_writer_and_is_refused_by_a_later_one() {
-    for kind in Kind::ALL {
+fn who_only_read_under_a_lock_refuses_a_late_writer_and_is_refused_by_a_later_one(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let read =
@@ -101,11 +98,12 @@ fn who_only_read_under_a_lock_refuses_a_late_writer_and_is_refused_by_a_later_on
 }
 
 /// The lower token could still commit, and would then be applied after the higher one.
-#[test]
-fn a_prepared_transaction_of_an_earlier_holder_is_waited_for_or_refuses_the_later_one() {
+fn a_prepared_transaction_of_an_earlier_holder_is_waited_for_or_refuses_the_later_one(
+    group: Group,
+) {
     // Concurrently, because most stores wait for the whole timeout.
     thread::scope(|scope| {
-        for kind in Kind::ALL {
+        for kind in group.among(Kind::ALL) {
             scope.spawn(move || {
                 let location = StoreLocation::new(kind);
                 let mut store = location.open();
@@ -132,10 +130,9 @@ fn a_prepared_transaction_of_an_earlier_holder_is_waited_for_or_refuses_the_late
     });
 }
 
-#[test]
-fn holders_of_compatible_locks_prepare_side_by_side_and_none_is_refused() {
+fn holders_of_compatible_locks_prepare_side_by_side_and_none_is_refused(group: Group) {
     // SQLite only supports one writer at a time.
-    for kind in [Kind::Memory, Kind::Files, Kind::Postgres, Kind::Redis, Kind::MySql] {
+    for kind in group.among([Kind::Memory, Kind::Files, Kind::Postgres, Kind::Redis, Kind::MySql]) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let all: Vec<String> = (0..8).map(|number| format!("t{number}")).collect();
@@ -149,9 +146,8 @@ fn holders_of_compatible_locks_prepare_side_by_side_and_none_is_refused() {
     }
 }
 
-#[test]
-fn a_crowd_of_rightful_holders_is_never_refused() {
-    for kind in Kind::ALL {
+fn a_crowd_of_rightful_holders_is_never_refused(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let clock = std::sync::atomic::AtomicU64::new(1);
@@ -185,9 +181,8 @@ fn write_under_locks(store: &Store, clock: &std::sync::atomic::AtomicU64, holder
     }
 }
 
-#[test]
-fn without_tokens_nothing_is_kept() {
-    for kind in Kind::DURABLE {
+fn without_tokens_nothing_is_kept(group: Group) {
+    for kind in group.among(Kind::DURABLE) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         assert_eq!(store.prepare("t", store.put("a", 1), &[]), Vote::Commit);
@@ -254,9 +249,8 @@ fn under_any_isolation_level_of_the_database_a_late_holder_is_refused_and_a_late
     }
 }
 
-#[test]
-fn the_highest_possible_token_comes_back_from_every_store() {
-    for kind in Kind::ALL {
+fn the_highest_possible_token_comes_back_from_every_store(group: Group) {
+    for kind in group.among(Kind::ALL) {
         let location = StoreLocation::new(kind);
         let store = location.open();
         let shown = [fence(LOCK, Exclusive, u64::MAX)];
@@ -267,6 +261,18 @@ fn the_highest_possible_token_comes_back_from_every_store() {
         let reason = store.refusal("late", store.put("a", 5), &shown);
         assert!(reason.contains(&u64::MAX.to_string()), "{kind:?}: {reason}");
     }
+}
+
+in_each_group! {
+    who_was_accepted_first_is_no_late_comer_when_modes_go_together
+    the_same_tokens_are_accepted_again_and_those_of_one_holder_go_together
+    a_token_stays_raised_when_its_transaction_aborts
+    who_only_read_under_a_lock_refuses_a_late_writer_and_is_refused_by_a_later_one
+    a_prepared_transaction_of_an_earlier_holder_is_waited_for_or_refuses_the_later_one
+    holders_of_compatible_locks_prepare_side_by_side_and_none_is_refused
+    a_crowd_of_rightful_holders_is_never_refused
+    without_tokens_nothing_is_kept
+    the_highest_possible_token_comes_back_from_every_store
 }
 
 mod long {

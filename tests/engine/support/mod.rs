@@ -23,5 +23,7 @@ pub(crate) mod random;
 #[cfg(feature = "mysql")]
 pub(crate) mod redis;
 pub(crate) mod seed;
+#[cfg(feature = "mysql")]
+pub(crate) mod store_groups;
 #[cfg(feature = "zookeeper")]
 pub(crate) mod zookeeper;
