@@ -61,6 +61,7 @@ mod fence_test;
 pub mod fold;
 pub mod footprint;
 mod input;
+mod invariants;
 pub mod key_order;
 mod lifecycle;
 pub mod lock_block;

@@ -21,6 +21,7 @@
 //! - When the deadline passes, the caller receives an unknown outcome, because the slip cannot be
 //!   stopped.
 
+mod invariants;
 #[cfg(test)]
 mod machine_test;
 mod route;
@@ -140,8 +141,8 @@ impl Choreography {
     }
 }
 
-impl Machine for Choreography {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl Choreography {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         self.lifecycle.check(&input)?;
         Ok(match input {
             Input::Started => self.begin(now),
@@ -152,6 +153,12 @@ impl Machine for Choreography {
             Input::LockLost { .. } | Input::Overruled(_) => self.lifecycle.ignored(),
             _ => return Err(self.lifecycle.impossible(input.name())),
         })
+    }
+}
+
+impl Machine for Choreography {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -24,6 +24,7 @@
 //!   operator ends the wait. The remaining stores still receive the events.
 
 mod delivery;
+mod invariants;
 mod rules;
 
 pub use delivery::{EventDelivery, NextDelivery};
@@ -216,8 +217,8 @@ impl EventSourcing {
     }
 }
 
-impl Machine for EventSourcing {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl EventSourcing {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         if let Input::Projected { participant } | Input::ProjectionParked { participant } = input
             && participant >= self.projected_at.len()
         {
@@ -247,6 +248,12 @@ impl Machine for EventSourcing {
             Input::LockLost { .. } | Input::Overruled(_) => self.lifecycle.ignored(),
             _ => return Err(self.lifecycle.impossible(input.name())),
         })
+    }
+}
+
+impl Machine for EventSourcing {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -28,6 +28,7 @@
 //!   applied.
 //! - When the deadline passes, the caller receives the current outcome.
 
+mod invariants;
 mod rules;
 
 pub use rules::{Rule, State, TRANSITIONS, Transition};
@@ -695,8 +696,8 @@ impl Eventual {
     }
 }
 
-impl Machine for Eventual {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl Eventual {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         self.check_input(&input)?;
         let mut effects = match input {
             Input::Started => self.accept(now),
@@ -714,6 +715,12 @@ impl Machine for Eventual {
         self.progress.sort();
         steps::force_uncovered_records(&mut effects);
         Ok(effects)
+    }
+}
+
+impl Machine for Eventual {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -11,6 +11,7 @@
 //! - A request does not overtake the removal of its requester's failed requests and lost locks.
 
 mod held;
+mod invariants;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -139,6 +140,7 @@ impl<R, G, D> LockClient<R, G, D> {
 
     /// Takes the effects of the inputs so far, in order.
     pub fn take_effects(&mut self) -> Vec<Effect<R, G>> {
+        self.verify();
         std::mem::take(&mut self.effects)
     }
 

@@ -209,9 +209,10 @@ impl LockTable {
         if let Some(until) = until {
             self.timers.insert((until, Timer::Lease(at, token)));
         }
-        let queue = &mut self.queues[at];
-        queue.add_holder(Holder { token, requester, mode, since: now, until });
+        self.queues[at].add_holder(Holder { token, requester, mode, since: now, until });
         self.requesters[requester].held.push((at, token));
+        self.verify_grant(at);
+        let queue = &self.queues[at];
         Grant {
             lock_id: LockId::new(&queue.name, mode, token),
             resource: queue.name.clone(),

@@ -35,6 +35,7 @@
 
 mod acquire;
 mod cycles;
+mod invariants;
 mod queue;
 mod registry;
 mod release;

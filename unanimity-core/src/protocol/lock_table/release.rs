@@ -284,7 +284,7 @@ impl LockTable {
                     blocked[mode as usize] = holder.is_some_and(|slot| !self.waits_in(slot, at));
                 }
                 if queue.waits_only_in(blocked) {
-                    return;
+                    break;
                 }
                 position += 1;
             } else {
@@ -297,8 +297,9 @@ impl LockTable {
             }
             if mode == LockMode::Exclusive && *exclusive.get_or_insert(requester) != requester {
                 // Every later waiter is blocked by one of these two requesters.
-                return;
+                break;
             }
         }
+        self.verify_waiters(at);
     }
 }

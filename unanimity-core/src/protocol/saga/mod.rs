@@ -40,6 +40,7 @@
 mod check;
 #[cfg(test)]
 mod check_test;
+mod invariants;
 mod outcome;
 mod rules;
 mod stepping;
@@ -725,8 +726,8 @@ impl Saga {
     }
 }
 
-impl Machine for Saga {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl Saga {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         if let Input::StepAnswered { step, .. } | Input::Redriven { step, .. } = &input
             && *step >= self.steps.progress.len()
         {
@@ -762,6 +763,12 @@ impl Machine for Saga {
         self.steps.progress.sort();
         steps::force_uncovered_records(&mut effects);
         Ok(effects)
+    }
+}
+
+impl Machine for Saga {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -43,6 +43,7 @@
 //!   decision.
 //! - When the deadline passes, the caller receives the current outcome.
 
+mod invariants;
 mod outcome;
 mod participant;
 mod rules;
@@ -947,8 +948,8 @@ impl TwoPhase {
     }
 }
 
-impl Machine for TwoPhase {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl TwoPhase {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         if let Input::Voted { participant, .. } | Input::Acknowledged { participant, .. } = &input
             && *participant >= self.participants.len()
         {
@@ -982,11 +983,13 @@ impl Machine for TwoPhase {
             Input::TimeReached => self.time_reached(now),
             _ => return Err(self.lifecycle.impossible(input.name())),
         };
-        debug_assert!(
-            self.lifecycle.decision.is_some() || !self.has_delivered(),
-            "a decision was delivered before it was made"
-        );
         Ok(effects)
+    }
+}
+
+impl Machine for TwoPhase {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -307,8 +307,4 @@ impl TwoPhase {
             });
         }
     }
-
-    pub(super) fn has_delivered(&self) -> bool {
-        self.participants.iter().any(|participant| participant.delivery != Delivery::Undecided)
-    }
 }

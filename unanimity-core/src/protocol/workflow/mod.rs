@@ -41,6 +41,7 @@ mod generations;
 mod growth;
 mod history;
 mod inbox;
+mod invariants;
 mod queueing;
 mod rerun;
 mod restores;
@@ -660,8 +661,8 @@ impl RunMachine for Workflow {
     }
 }
 
-impl Machine for Workflow {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl Workflow {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         let mut effects = Effects::default();
         match (self.phase, input) {
             (Phase::New, Input::Started) => return Ok(self.start(now)),
@@ -680,6 +681,12 @@ impl Machine for Workflow {
             }
         }
         Ok(self.advance(now, effects))
+    }
+}
+
+impl Machine for Workflow {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        super::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -14,6 +14,7 @@
 
 mod controls;
 mod dropped;
+mod invariants;
 mod lanes;
 mod latest;
 mod mirror;
@@ -496,8 +497,8 @@ impl RunMachine for Dispatcher {
     }
 }
 
-impl Machine for Dispatcher {
-    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+impl Dispatcher {
+    fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         let mut out = Vec::new();
         match (self.phase, input) {
             (Phase::New, Input::Started) => {
@@ -522,6 +523,12 @@ impl Machine for Dispatcher {
             out.extend(self.reads.begin(now, self.run_time(now)));
         }
         Ok(out)
+    }
+}
+
+impl Machine for Dispatcher {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        crate::protocol::invariants::step(self, (now, input), Self::transition)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

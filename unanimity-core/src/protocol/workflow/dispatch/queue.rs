@@ -41,7 +41,7 @@ const SETTLING_TIME: i64 = 10_000_000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     name: Text,
-    lanes: Lanes,
+    pub(super) lanes: Lanes,
     latest: LatestRuns,
     arrivals: u64,
     declarations: Vec<(InstanceId, Limits)>,

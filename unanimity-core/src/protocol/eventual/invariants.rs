@@ -1,0 +1,54 @@
+//! The invariants of eventual consistency, which debug builds check after every step.
+
+use super::{Eventual, State, is_settled};
+use crate::protocol::invariants::{
+    Before, Checked, Invariants, check_attempts, check_coordination, ends, require,
+};
+use crate::protocol::{Effect, Input};
+
+impl Invariants for Eventual {
+    type Before = Before<State>;
+
+    fn before(&self, input: &Input) -> Self::Before {
+        Before::of(&self.lifecycle, input)
+    }
+
+    fn check(&self, before: &Self::Before, effects: &[Effect]) -> Checked {
+        check_coordination(&self.lifecycle, before, effects)?;
+        check_attempts(&self.progress, |step| self.predecessor(step).is_none(), effects)?;
+        let is_over = |step: usize| is_settled(&self.progress[step]);
+        for effect in effects {
+            match *effect {
+                Effect::Execute { step, attempt, .. } => {
+                    require(self.has_turn(step), "an operation runs only in its turn")?;
+                    // Another release may have ordered the operations by other keys.
+                    let is_inherited = self.is_rebuilt && attempt > 1;
+                    require(
+                        is_inherited || self.predecessor(step).is_none_or(is_over),
+                        "the operations on a key run in order",
+                    )?;
+                }
+                Effect::LeaveTurn { turn } => {
+                    let queue = &self.queues[turn];
+                    require(
+                        queue.key.key.is_none() || queue.steps.iter().copied().all(is_over),
+                        "a key's turn is kept until its operations are settled",
+                    )?;
+                }
+                _ => {}
+            }
+        }
+        require(
+            !ends(effects) || self.progress.iter().all(is_settled),
+            "the end waits until every operation is settled",
+        )
+    }
+}
+
+impl Eventual {
+    /// The previous operation on the same key.
+    fn predecessor(&self, step: usize) -> Option<usize> {
+        let steps = &self.queues[self.turn_of(step)?].steps;
+        steps[..steps.partition_point(|it| *it < step)].last().copied()
+    }
+}
