@@ -9,7 +9,7 @@ import pytest
 
 from unanimity import durable
 from unanimity._workflows.replay.run_state import Run
-from waiting import PATIENCE
+from waiting import PATIENCE, until
 from workflow_journals import NewService, on_one_journal, shows
 from workflow_journals import on_journal as on_journal
 
@@ -51,3 +51,26 @@ async def test_a_history_whose_wait_has_missed_the_backlog_replays_as_before(
     async with on_journal(workflows=[workflow]) as service:
         await service.send("run", "go")
         assert await service.get_workflow("run").result(PATIENCE) == []
+
+
+async def test_an_empty_wait_stays_empty_in_a_replay(on_journal: NewService) -> None:
+    """Only the event of its timeout shows that the next message belongs to the second wait."""
+
+    @durable.workflow
+    async def polls_first() -> list[Any]:
+        heard = [await drain("ann"), await durable.receive("says")]
+        return [*heard, await durable.receive("go")]
+
+    async with on_journal(workflows=[polls_first]) as service:
+        run = await service.start_workflow(polls_first, id="run")
+
+        async def has_polled() -> bool:
+            row = (await service.describe("run"))._run
+            return row["topics"] == ["says"] and row["due"] is None
+
+        await until(has_polled)
+        await run.send("says", 1)
+        await shows(run, "go")
+    async with on_journal(workflows=[polls_first]) as service:
+        await service.send("run", "go")
+        assert await service.get_workflow("run").result(PATIENCE) == [[], 1, None]
