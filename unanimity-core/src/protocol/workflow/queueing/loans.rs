@@ -11,7 +11,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::history::{Entry, JoinEvent};
-use crate::model::workflow::queue::{Notice, RECEIPT};
+use crate::model::workflow::queue::{Holder, Notice, RECEIPT};
 use crate::model::workflow::run::{CANCEL_ID, Message, MessageBody};
 use crate::protocol::workflow::boundary::Outgoing;
 use crate::protocol::workflow::{History, Workflow};
@@ -57,7 +57,9 @@ impl History {
     /// read twice.
     pub fn host_for(&self, id: &str) -> Option<&CoordinationId> {
         let is_unsettled = self.began_at.is_none() && !self.forwarded.contains(id);
-        self.loans.host.as_ref().filter(|_| is_unsettled)
+        // Until the start lets the next one join, a copy could only overtake its earlier messages.
+        let claim = &self.tickets.of(Holder::Key)?.claim;
+        claim.host.as_ref().filter(|_| is_unsettled && claim.host == self.loans.host)
     }
 
     /// Whether a run has kept this message before the start joined another. A repeat must not go to
