@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crate::journal::{Answer, Append, OpenCoordination};
 use crate::model::ids::CoordinationId;
+use crate::model::notes::UNDOABLE_KEY;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
@@ -307,7 +308,10 @@ impl EngineState {
                 at,
             });
         }
-        if is_end && let Some(stores) = entry.machine.stores_with_markers() {
+        if is_end
+            && entry.machine.request().metadata.get(UNDOABLE_KEY).is_none()
+            && let Some(stores) = entry.machine.stores_with_markers()
+        {
             let markers = Markers { id: id.clone(), stores, began_at: entry.machine.began_at() };
             self.marker_cleanup.ended(self.sequence, markers);
         }

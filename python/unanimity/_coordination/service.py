@@ -614,9 +614,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> CoordinationResult:
         """Run a request. `tables` are those that the decider has changed, if they are known."""
         await self._ready()
-        submit = partial(self._coordinate_in_blocks, request, decider)
+        submit = partial(self._coordinate_in_blocks, decider=decider)
         if self._gate is None:
-            return await submit()
+            return await submit(request)
         return await self._gate.coordinate(request, decider and (decider[0], tables), submit)
 
     async def _coordinate_in_blocks(

@@ -650,6 +650,58 @@ async def test_dead_blocks_are_restored_from_the_inside_before_a_transaction(nam
         assert not await service.stuck()
 
 
+REPEATED = """
+import contextlib, os, sqlite3, time
+from unanimity.staged import StagedStore
+from unanimity.stores import Part
+from unanimity.sync import CoordinationService, SqliteStore
+
+class Notes(StagedStore):
+    def read(self, key):
+        return data.get(key)
+
+    def read_part(self):
+        return dict(data)
+
+    def delete(self, key):
+        del data[key]
+
+    def write(self, key, value):
+        data[key] = value
+        # Die before the end record, but after the cleanup of the earlier transactions.
+        while "other" in data and key == "payment":
+            if own.execute(IS_CLEAN).fetchall()[0][0]:
+                os._exit(7)
+            time.sleep(0.01)
+
+def commit(id):
+    with service.transaction(id) as tx:
+        tx.add("rows", "execute", statement=f"INSERT INTO facts (id) VALUES ('{id}')")
+        tx.add("notes", "put", key=id, value=1)
+
+IS_CLEAN = (
+    "SELECT count(*) = 2 AND 'other' NOT IN (SELECT transaction_id FROM unanimity_applied) "
+    "FROM facts"
+)
+data, rows, own = {}, SqliteStore("rows.db"), sqlite3.connect("rows.db", check_same_thread=False)
+service = CoordinationService({"rows": rows, "notes": Notes("notes.db")})
+with contextlib.suppress(KeyError), service.protect("job", rows.part("facts"), Part("notes")):
+    commit("payment")
+    raise KeyError
+commit("other")
+commit("payment")
+"""
+
+
+async def test_the_cleanup_of_an_undone_transaction_spares_its_repetition():
+    Path("killed.py").write_text(REPEATED)
+    done = await asyncio.to_thread(forked.run, [sys.executable, "killed.py"], cwd=Path.cwd())
+    assert done.returncode == 7
+    # Without its marker, the store would tell recovery that it never prepared the transaction.
+    with closing(sqlite3.connect("rows.db")) as own:
+        assert ("payment",) in own.execute("SELECT transaction_id FROM unanimity_applied")
+
+
 INSERT = "INSERT INTO facts VALUES (?, ?, 1)"
 FATES = {
     "files": ([put("a/1"), put("a/2")], "again"),

@@ -88,6 +88,10 @@ pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 /// The `metadata` key that marks a saga whose pivot is compensated by its store.
 pub const REVERSIBLE_PIVOT_KEY: &str = "unanimity.reversible_pivot";
 
+/// The `metadata` key that marks a request of a protected block. A restore may free its id, and a
+/// delayed removal of its markers would then delete those of the next request with that id.
+pub const UNDOABLE_KEY: &str = "unanimity.undoable";
+
 /// The `metadata` key that marks a [`CoordinationRequest::withdrawn`] request.
 const WITHDRAWN_KEY: &str = "unanimity.withdrawn";
 
@@ -105,6 +109,7 @@ pub(crate) fn is_internal_key(key: &str) -> bool {
         || key == TIME_PARAMETER_KEY
         || key == MESSAGES_KEY
         || key == REVERSIBLE_PIVOT_KEY
+        || key == UNDOABLE_KEY
 }
 
 impl CoordinationRequest {

@@ -12,6 +12,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -60,6 +61,8 @@ if TYPE_CHECKING:
 # New work gives way to an older waiter for this long. The waiter's blocker may be waiting for it.
 _COURTESY_SECONDS = 2
 _OPEN_MAX = 100_000
+# See `UNDOABLE_KEY` in `model/notes.rs`.
+_UNDOABLE_KEY = "unanimity.undoable"
 _SAGAS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY)
 _Enlisted = tuple[str, list[str] | None]
 # The passage of a request that can change no part.
@@ -428,7 +431,7 @@ class Gate:
         self,
         request: CoordinationRequest,
         enlisted: _Enlisted | None,
-        submit: Callable[[], Awaitable[CoordinationResult]],
+        submit: Callable[[CoordinationRequest], Awaitable[CoordinationResult]],
     ) -> CoordinationResult:
         """Submit a request once no other block is in its way, and keep new ones out until it ends.
 
@@ -437,7 +440,7 @@ class Gate:
         id, service = request.coordination_id, self.service
         if (at_once := self.pass_at_once(id, request.operations, enlisted)) is not None:
             with at_once:
-                return await submit()
+                return await submit(request)
         outlines = outlines_of(self._stores)
         writes = writes_of(outlines, request.operations)
         for operation in request.operations if writes else ():
@@ -456,13 +459,15 @@ class Gate:
         except OSError as error:
             return _not_started(request, error)
         if turn is None:
-            return await submit()
+            return await submit(request)
         with self._passage_after(turn):
             if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
                 return refusal
             await self.reopen_folders([it.store for it in writes], creates=False)
             unsure = await self._add_to_ledgers(turn, writes)
-            result = await submit()
+            if turn.blocks and isinstance(request.metadata, dict):
+                request = replace(request, metadata={**request.metadata, _UNDOABLE_KEY: True})
+            result = await submit(request)
             for block, before in unsure:
                 if result.success and before and before == await _fingerprint(block, service):
                     await self.ledger(block.id).add_untouched(id)
