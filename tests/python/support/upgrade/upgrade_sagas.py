@@ -19,7 +19,8 @@ from unanimity import (
 )
 
 TEXT = " ".join(map(str, range(300)))
-RESULTS = [{"user": "annabelle", "text": f"{TEXT} benedict"}, "small", [TEXT, b"\0" * 200, (1.5,)]]
+LETTER = {"user": "annabelle", "text": TEXT, "copies": [{"to": "benedict"}]}
+RESULTS = [LETTER, "small", [TEXT, b"\0" * 200, (1.5,)]]
 
 office = Participant("office")
 
