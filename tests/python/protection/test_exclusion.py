@@ -4,6 +4,7 @@ import asyncio
 import fcntl
 import sqlite3
 import sys
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from multiprocessing.pool import ThreadPool
@@ -558,6 +559,26 @@ def test_the_threads_that_a_block_waits_for_belong_to_it(way, monkeypatch):
                 if fails:
                     raise Failure
             assert Path("files/a/1").exists() == Path("files/a/2").exists() != fails
+
+
+@pytest.mark.parametrize("wait", [futures.as_completed, futures.wait])
+def test_a_block_can_wait_for_the_futures_of_a_generator(wait):
+    def write():
+        with service.transaction() as tx:
+            tx.add(**put("a/1"))
+
+    def submit():
+        yield (call := pool.submit(write))
+        entries = Internals(service._async).gate.entries
+        eventually(lambda: call.done() or any(it.waits_for for it in entries.own()))
+
+    with (
+        sync.CoordinationService({"files": sync.FileStore("files")}) as service,
+        ThreadPoolExecutor(1) as pool,
+        service.protect("block", files("a")),
+    ):
+        list(wait(submit()))
+    assert Path("files/a/1").exists()
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])

@@ -117,6 +117,9 @@ class _Activity:
                 self.work.insert(0, getattr(it.f_locals.get("self"), "future", thread))
             elif (name := _DEMANDS.get(code) or _WAITS.get(code)) is not None:
                 found, timeout = it.f_locals.get(name, ()), it.f_locals.get("timeout")
+                # Until the function has made a set of its futures, it may be consuming an iterator.
+                if name == "fs" and type(found) is not set:
+                    continue
                 if timeout is None or timeout >= _WAIT_SECONDS_MIN - 1 or code in _DEMANDS:
                     self.awaited.update([found] if name == "self" else found)
             elif pool is not None and it.f_globals is vars(pool):
