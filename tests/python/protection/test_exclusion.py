@@ -288,7 +288,7 @@ async def test_the_first_block_waits_for_a_request_between_an_outbox_and_the_jou
         locks = await Internals(service).lock_manager()
         held = await locks.acquire_lock("files", LockType.EXCLUSIVE, "test", 100)
         await write("early", put("a/1"), kind=CoordinationType.TWO_PHASE_COMMIT, level="strong")
-        await until(Internals(service).coordinator.active)
+        await until(Internals(service).gate.entries.own)
         assert await other.describe("early") is None
         with pytest.raises(LockTimeout):
             async with other.protect("block", files("a"), timeout_seconds=0):

@@ -261,7 +261,7 @@ async def test_a_role_that_another_client_has_left_runs_no_statement_and_stays(p
             assert (await saga.run(service)).success
             found = await stores["rows"].fetch("SELECT who = session_user AS own FROM orders")
             assert found == [{"own": True}] * 3
-        assert pooler.query(database, "SELECT current_user") == [[database]]
+        assert pooler.query(database, "SELECT current_user").strip() == database
 
 
 @pytest.mark.parametrize("what", ["journal", "store"])
