@@ -43,8 +43,8 @@ NOTES ?= examples/notes
 TEST_BUILD := OUTER_RUSTC_WRAPPER="$(RUSTC_WRAPPER)" RUSTC_WRAPPER=$(CURDIR)/.ci/rustc \
 	cargo nextest run --cargo-profile dev
 NEXTEST := $(TEST_BUILD) --no-fail-fast
-# The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
-ENGINE := -p unanimity -p unanimity-core --all-features
+# Every crate except the bindings, with all servers as in the wheel, so that they share one build.
+ENGINE := --workspace --exclude unanimity-python --all-features
 PYTHON_SOURCES := python/unanimity tests/python tests/mutants examples benches website packaging
 DISTRIBUTION := loadfile
 PYTEST_OPTIONS = -q -n $(JOBS) --dist $(DISTRIBUTION) --no-loadscope-reorder --durations=15

@@ -5,7 +5,7 @@
 `unanimity.sharding` assigns ids to Raft groups, and each group to three nodes; the group's first
 live node is its leader. Time, randomness and the nodes are simulated. The cost of a coordination to
 its leader and followers, and the failover time, are arguments that come from measurements
-(`docs/reference/benchmarks.md`). Raft itself is simulated in `src/simulated_cluster`.
+(`docs/reference/benchmarks.md`). Raft itself is simulated in `tests/simulation/simulated_cluster`.
 
 Invariant: the same arguments produce byte-identical tables.
 """

@@ -14,7 +14,6 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 MODULE = "unanimity-python"
-OWN = {"unanimity", "unanimity-core", MODULE}
 BEGINNINGS = ("LICEN", "COPYING", "NOTICE", "UNLICENSE", "COPYRIGHT")
 RULE = "=" * 80
 # Code that is bundled in crates and has no package metadata.
@@ -72,7 +71,8 @@ def linked_crates(triple: str) -> list[dict[str, Any]]:
     packages = json.loads(_cargo("metadata", "--format-version", "1"))["packages"]
     found = [one for one in packages if (one["name"], f"v{one['version']}") in linked]
     return sorted(
-        (one for one in found if one["name"] not in OWN),
+        # The project's own crates come from no registry.
+        (one for one in found if one["source"]),
         key=lambda one: (one["name"], one["version"]),
     )
 

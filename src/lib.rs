@@ -14,18 +14,13 @@
 //! - [`engine`] (layer 3): the driver. It alone steps the state machines and executes their
 //!   effects.
 //!
-//! [`model`] and [`protocol`] are the crate `unanimity-core`, which has no I/O.
+//! The lower layers are the crates in `crates/`, which this one re-exports: `unanimity-core` has
+//! [`model`] and [`protocol`], `unanimity-ports` has the ports, and the others have adapters. A
+//! feature selects the adapters of each server.
 //!
 //! The Python bindings (`python/bindings`, layer 4) and the public package (`python/unanimity`,
-//! layer 5) are built on top. `unanimity-core/tests/rules/tidy.rs` enforces the layers.
+//! layer 5) are built on top. `crates/unanimity-core/tests/rules/tidy.rs` enforces the layers.
 
-/// Lets files that are shared between unit and integration tests refer to this crate by name.
-#[cfg(test)]
-extern crate self as unanimity;
-
-pub mod base;
-pub mod cluster;
-pub mod config;
 pub mod consensus;
 pub mod db;
 pub mod engine;
@@ -34,7 +29,15 @@ pub mod journal;
 pub mod locks;
 pub mod observe;
 pub mod participants;
-#[cfg(test)]
-mod simulated_cluster;
 
 pub use unanimity_core::{model, protocol};
+pub use unanimity_ports::{base, cluster, config};
+
+/// The message for a server whose adapters are not part of this build.
+pub fn not_built(server: &str) -> String {
+    format!(
+        "this build of unanimity does not support {server}; install the complete package with \
+         `pip install .` or `make python`, or in Rust, enable the feature `{}`",
+        server.to_lowercase()
+    )
+}

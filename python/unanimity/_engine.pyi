@@ -153,7 +153,8 @@ __all__ = [
     "digest_of_call",
 ]
 
-# The keys of a request's metadata that the engine reads. See `unanimity-core/src/model/notes.rs`.
+# The keys of a request's metadata that the engine reads. See
+# `crates/unanimity-core/src/model/notes.rs`.
 HELD_LOCKS_KEY: str
 HISTORY_KEY: str
 LABELS_KEY: str

@@ -12,8 +12,7 @@ use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::consensus::{Consensus, DecisionStatus, Proposal};
-use crate::db::postgres::ConsensusLog;
-use crate::db::postgres::consensus_log::Row;
+use crate::db::decision_table::{DecisionTable, Row, Then};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
@@ -23,7 +22,7 @@ use crate::model::value::Value;
 pub fn with_consensus_log(
     consensus: Arc<dyn Consensus>,
     cluster: Option<Arc<dyn ReplicatedLog>>,
-    table: Arc<ConsensusLog>,
+    table: Arc<dyn DecisionTable>,
     runtime: &Handle,
 ) -> Arc<dyn Consensus> {
     Arc::new(Logged {
@@ -41,10 +40,10 @@ struct Logged {
 
 struct Rows {
     cluster: Option<Arc<dyn ReplicatedLog>>,
-    table: Arc<ConsensusLog>,
+    table: Arc<dyn DecisionTable>,
 }
 
-type Write = fn(&ConsensusLog, Row, Box<dyn FnOnce() + Send>);
+type Write = fn(&(dyn DecisionTable + 'static), Row, Then);
 
 impl Logged {
     /// A reply that writes the row of a decision that was taken, and then sends `reply`.
@@ -59,7 +58,7 @@ impl Logged {
         Reply::new(move |proposal: Proposal| match proposal {
             Proposal::Taken => {
                 let row = rows.row(&id, decision, Some(&evidence));
-                write(&rows.table, row, Box::new(move || reply.send(proposal)));
+                write(&*rows.table, row, Box::new(move || reply.send(proposal)));
             }
             Proposal::NotTaken => reply.send(proposal),
         })
@@ -75,7 +74,7 @@ impl Consensus for Logged {
         reply: Reply<Proposal>,
     ) {
         let reply =
-            self.logging((id, decision), &evidence, ConsensusLog::write_with_journal, reply);
+            self.logging((id, decision), &evidence, DecisionTable::write_with_journal, reply);
         self.consensus.propose(id, decision, evidence, reply);
     }
 
@@ -86,7 +85,7 @@ impl Consensus for Logged {
         evidence: Value,
         reply: Reply<Proposal>,
     ) {
-        let reply = self.logging((id, decision), &evidence, ConsensusLog::write, reply);
+        let reply = self.logging((id, decision), &evidence, DecisionTable::write, reply);
         self.consensus.copy(id, decision, evidence, reply);
     }
 

@@ -1,7 +1,7 @@
 //! Errors from the engine itself. The failure of a store or a request is reported as an outcome
 //! instead.
 
-use crate::base::reply::{Lost, Reply};
+use crate::base::reply::{LostError, Reply};
 use crate::journal::JournalError;
 use crate::participants::ParticipantError;
 
@@ -77,8 +77,8 @@ pub enum EngineError {
 /// Receives the engine's response.
 pub type EngineReply<T> = Reply<Result<T, EngineError>>;
 
-impl<T> Lost for Result<T, EngineError> {
+impl LostError for EngineError {
     fn lost() -> Self {
-        Err(EngineError::Closed)
+        Self::Closed
     }
 }

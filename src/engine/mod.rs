@@ -29,7 +29,8 @@ pub mod locks;
 mod monitoring;
 pub mod operator;
 mod options;
-pub(crate) mod planted;
+#[doc(hidden)]
+pub mod planted;
 mod projections;
 mod recovery;
 mod retention;
@@ -41,8 +42,8 @@ mod workflows;
 
 pub use admission::intake::too_large;
 pub use error::{EngineError, EngineReply};
-#[cfg(test)]
-pub(crate) use operator::queries::LIST_WAIT;
+#[doc(hidden)]
+pub use operator::queries::LIST_WAIT;
 pub use options::Options;
 pub use projections::ProjectionStatus;
 pub use workflows::runs::RunsAtRest;

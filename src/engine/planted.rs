@@ -1,10 +1,10 @@
 //! Bugs that the simulation reinjects into the engine, to prove that it detects them.
 //!
-//! Outside this crate's own tests, [`Bug::is_planted`] is always `false`.
+//! Without debug assertions, [`Bug::is_planted`] is always `false`.
 
 /// A bug that existed in an earlier version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bug {
+pub enum Bug {
     /// A query returns a request whose begin record the journal may still reject.
     FindsUnrecorded,
     /// A repeated request is acknowledged before the journal has accepted the original.
@@ -35,12 +35,11 @@ thread_local! {
 
 impl Bug {
     /// Injects this bug into the engines that run on the current thread.
-    #[cfg(test)]
-    pub(crate) fn plant(self) {
+    pub fn plant(self) {
         PLANTED.set(Some(self));
     }
 
     pub(crate) fn is_planted(self) -> bool {
-        cfg!(test) && PLANTED.get() == Some(self)
+        cfg!(debug_assertions) && PLANTED.get() == Some(self)
     }
 }

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 
 use super::in_process::InProcessEventBus;
 use super::journal::JournalEventBus;
+#[cfg(feature = "postgres")]
 use super::postgres::{PostgresBusOptions, PostgresEventBus};
 use super::{BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
 use crate::base::sync::lock;
@@ -88,6 +89,7 @@ impl OnDemandEventBus {
     }
 
     /// A bus in the PostgreSQL database at `dsn`.
+    #[cfg(feature = "postgres")]
     pub fn in_postgres(dsn: &str, runtime: Handle) -> Self {
         let (dsn, handle) = (dsn.to_owned(), runtime.clone());
         let open = move || -> Opened {

@@ -40,6 +40,8 @@ mod mysql_steps;
 mod mysql_tls;
 mod observations;
 mod outbox;
+#[cfg(feature = "mysql")]
+mod participants;
 mod postgres;
 mod postgres_begin;
 mod postgres_rate;

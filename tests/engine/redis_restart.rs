@@ -1,9 +1,9 @@
 //! Tests the Redis participant when its server is killed, restarted, partitioned, demoted or
 //! replaced.
 //!
-//! The basic duties are tested in `src/participants/redis/store_test.rs`. Each test starts its own
-//! real servers. Invariant: regardless of failures, a transaction that has voted ends according to
-//! the decision, and data lost with the server is reported.
+//! The basic duties are tested in `crates/unanimity-redis/src/participants/redis/store_test.rs`.
+//! Each test starts its own real servers. Invariant: regardless of failures, a transaction that has
+//! voted ends according to the decision, and data lost with the server is reported.
 
 use std::time::{Duration, Instant};
 

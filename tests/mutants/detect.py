@@ -21,7 +21,7 @@ REACHED = Path("reached.txt").resolve()
 FAILED = Path("failed.txt")
 LIKELY_TESTS = 8
 TESTS_PER_RUN = 60
-NEXTEST = ["cargo", "nextest", "run", "-p", "unanimity", "-p", "unanimity-core", "--all-features"]
+NEXTEST = ["cargo", "nextest", "run", "--workspace", "--exclude=unanimity-python", "--all-features"]
 NEXTEST += ["--profile=mutants"]
 PYTEST = ["target/venv/bin/pytest", "-q", "-rfE", "--tb=no", "--timeout=60"]
 # A mutant can hang a test's teardown. Both runners stop their servers after an interrupt.

@@ -131,7 +131,9 @@ def switched(number, mutant, original):
 
 def plant(mutants):
     """Restore the sources, and plant the mutants. Returns the range of lines of each."""
-    subprocess.run(["git", "checkout", "-q", "unanimity-core/src", "python/unanimity"], check=True)
+    subprocess.run(
+        ["git", "checkout", "-q", "crates/unanimity-core/src", "python/unanimity"], check=True
+    )
     by_path = defaultdict(list)
     for number, mutant in sorted(enumerate(mutants), key=lambda it: it[1].start):
         by_path[mutant.path].append(number)
@@ -148,7 +150,7 @@ def plant(mutants):
             lines[number] = range(first, planted.count("\n") + 2)
             copied = mutant.end
         path.write_text(planted + source[copied:])
-    root = Path("unanimity-core/src/lib.rs")
+    root = Path("crates/unanimity-core/src/lib.rs")
     root.write_text(
         "#![allow(warnings)]\n" + root.read_text() + (HERE / "switch.rs.in").read_text()
     )

@@ -95,13 +95,6 @@ pub(crate) fn is_postgres_address(text: OsString) -> bool {
     text.to_str().is_some_and(postgres::is_address)
 }
 
-/// Converts a PostgreSQL address to libpq's format. `what` names it in errors.
-#[pyfunction]
-pub(crate) fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<String> {
-    postgres::for_libpq(text)
-        .map_err(|reason| errors::config(py, format!("the address of {what} {reason}")))
-}
-
 /// Splits a string into secrets. There are several during a rotation.
 #[pyfunction]
 pub(crate) fn secrets_in<'py>(py: Python<'py>, text: &[u8]) -> PyResult<Bound<'py, PyList>> {

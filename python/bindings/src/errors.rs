@@ -159,10 +159,7 @@ pub(crate) fn of_store(py: Python<'_>, store: &str, error: &ParticipantError) ->
 /// The error for a server whose driver is not part of this build.
 #[cfg(not(feature = "wheel"))]
 pub(crate) fn not_built(py: Python<'_>, server: &str) -> PyErr {
-    let message = format!(
-        "this build of unanimity is for the demo, and does not support {server}; install the \
-         complete package with `pip install .` or `make python`"
-    );
+    let message = unanimity::not_built(server);
     exception(py, "ConfigError", &message, &[])
 }
 

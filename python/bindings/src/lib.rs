@@ -10,10 +10,13 @@
 mod allocator;
 mod callbacks;
 mod config;
+#[cfg(feature = "wheel")]
 mod consensus;
 mod errors;
 mod events;
 mod locks;
+#[cfg(not(feature = "wheel"))]
+mod not_built;
 mod observe;
 mod once;
 mod private;
@@ -39,20 +42,22 @@ fn version() -> String {
 mod _engine {
     use pyo3::prelude::*;
     use unanimity::model::notes;
-    use unanimity::participants::{postgres, sqlite};
+    use unanimity::participants::{barrier, sqlite};
     use unanimity::protocol::{lock_block, token_floor};
 
     #[pymodule_export]
     use crate::callbacks::call::EarlierResults;
     #[pymodule_export]
     use crate::config::{
-        is_postgres_address, libpq_address, plain_value, quoted, read_secret, read_yaml,
-        secrets_in, substitute, without_secrets, yaml_scalar,
+        is_postgres_address, plain_value, quoted, read_secret, read_yaml, secrets_in, substitute,
+        without_secrets, yaml_scalar,
     };
+    #[cfg(feature = "wheel")]
     #[pymodule_export]
     use crate::consensus::backup::{
         backup_of_node_folder, begin_cluster_with, cluster_backup_facts,
     };
+    #[cfg(feature = "wheel")]
     #[pymodule_export]
     use crate::consensus::{RaftClient, RaftNode, node_addresses};
     #[pymodule_export]
@@ -81,13 +86,17 @@ mod _engine {
     use crate::service::footprints::{
         Change, Search, Trace, changes_in, erase_snapshots, is_short_number, record_empty, texts_in,
     };
+    #[cfg(feature = "wheel")]
     #[pymodule_export]
     use crate::service::moving::JournalMove;
+    #[cfg(feature = "wheel")]
     #[pymodule_export]
-    use crate::service::reader::{
-        JournalReader, execute_in_postgres, make_operations_view, migrate_postgres, postgres_ddl,
-        postgres_pool_mode, read_postgres_locks, restore_postgres_journal, revive_journal,
+    use crate::service::postgres::{
+        execute_in_postgres, libpq_address, migrate_postgres, postgres_ddl, postgres_pool_mode,
+        read_postgres_locks, restore_postgres_journal,
     };
+    #[pymodule_export]
+    use crate::service::reader::{JournalReader, make_operations_view, revive_journal};
     #[pymodule_export]
     use crate::service::sagas::check_saga_order;
     #[pymodule_export]
@@ -158,8 +167,10 @@ mod _engine {
         module.add("DRAFT_KEY", notes::DRAFT_KEY)?;
         module.add("MESSAGES_KEY", notes::MESSAGES_KEY)?;
         module.add("RERUN_KEY", notes::RERUN_KEY)?;
-        module.add("POSTGRES_BARRIER", postgres::CREATE_BARRIER)?;
+        module.add("POSTGRES_BARRIER", barrier::CREATE_IN_POSTGRES)?;
         module.add("SQLITE_BARRIER", sqlite::CREATE_BARRIER)?;
+        #[cfg(not(feature = "wheel"))]
+        crate::not_built::add_names(module)?;
         crate::workflows::add_constants(module)?;
         crate::events::add_constants(module)?;
         crate::threading::runtime::register(module)

@@ -1,6 +1,6 @@
 """Platform-specific code for Linux, macOS and Windows.
 
-The engine's counterpart is `src/base/system`.
+The engine's counterpart is `crates/unanimity-ports/src/base/system`.
 """
 
 from __future__ import annotations

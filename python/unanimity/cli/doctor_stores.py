@@ -110,7 +110,8 @@ async def _staged_rows(path: str, name: str, cluster: str) -> _Prepared:
 
 
 def _gids(dsn: str, name: str, cluster: str) -> _Prepared:
-    # The formats of transaction names are explained in `src/participants/postgres/gid.rs`.
+    # The formats of transaction names are explained in
+    # `crates/unanimity-postgres/src/participants/postgres/gid.rs`.
     scope = f"{_escaped(cluster)}:{_escaped(name)}"
     plain, encoded = f"unanimity:{scope}:", f"unanimity%{quote(scope, safe=_ASCII)}:"
     hashed = f"unanimity#{hashlib.sha256(scope.encode()).hexdigest()[:32]}#"

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::events::BusEvent;
+use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
@@ -127,7 +128,7 @@ impl RoutingSlip {
     pub(super) fn from_event(event: &BusEvent) -> Result<Self, String> {
         let body = &event.body;
         let request: CoordinationRequest =
-            serde_json::from_str(&text(body, "request")?).map_err(|error| error.to_string())?;
+            Decode::decode(&text(body, "request")?).map_err(|error| error.to_string())?;
         let failure = match body.get("failure") {
             None | Some(Value::Null) => None,
             Some(failure) => Some(Failure {
@@ -248,6 +249,6 @@ pub(super) fn read_end(event: &BusEvent) -> Result<(CoordinationId, RouteEnd), S
             Some(Reason { code: text(reason, "code")?, message: text(reason, "message")? })
         }
     };
-    let steps = serde_json::from_str(&text(body, "steps")?).map_err(|error| error.to_string())?;
+    let steps = Decode::decode(&text(body, "steps")?).map_err(|error| error.to_string())?;
     Ok((id.map_err(|error| error.to_string())?, RouteEnd { undone, steps }))
 }

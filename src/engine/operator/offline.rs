@@ -221,10 +221,12 @@ where
     receiver.recv().unwrap_or_else(|_| Lost::lost())
 }
 
-impl AnswerSink for mpsc::Sender<Answer> {
+struct Forward(mpsc::Sender<Answer>);
+
+impl AnswerSink for Forward {
     fn answered(&self, answers: Vec<(u64, Answer)>) {
         for (_, answer) in answers {
-            let _ = self.send(answer);
+            let _ = self.0.send(answer);
         }
     }
 
@@ -268,7 +270,7 @@ impl Writer {
     /// Attaches to the journal, which accepts only one listener each time it is opened.
     fn attach(journal: &Arc<dyn Journal>) -> Self {
         let (sender, answers) = mpsc::channel();
-        journal.attach(Arc::new(sender));
+        journal.attach(Arc::new(Forward(sender)));
         Self { journal: Arc::clone(journal), answers }
     }
 
@@ -298,12 +300,11 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::memory::MemoryCluster;
-    use crate::journal::ReplicatedJournal;
+    use crate::journal::{self, JournalOptions};
 
     #[test]
     fn an_unconfirmed_message_is_an_error() {
-        let journal = Arc::new(ReplicatedJournal::open(MemoryCluster::new().node("a")).unwrap());
+        let journal = journal::open("memory:", JournalOptions::default(), false).unwrap();
         let (sender, answers) = mpsc::channel();
         sender.send(Answer::Unconfirmed(JournalError::Closed)).unwrap();
         let body = MessageBody::Retry { call: None, reason: None };

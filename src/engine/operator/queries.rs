@@ -30,7 +30,7 @@ use crate::engine::visibility::Lookup;
 use crate::engine::{Coordinator, Found, Waiter};
 
 /// How long listing the active coordinations waits for the journal.
-pub(crate) const LIST_WAIT: Duration = Duration::from_secs(1);
+pub const LIST_WAIT: Duration = Duration::from_secs(1);
 
 /// Builds a coordination's result from its state in the journal.
 pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {

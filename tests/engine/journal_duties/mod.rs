@@ -1,10 +1,9 @@
 //! Black-box tests of the journal port's duties, for every journal implementation.
 //!
 //! Implementation-specific guarantees are tested next to each implementation. The replicated
-//! journal runs the same claims in `src/journal/replicated/duties_test.rs`, which has access to the
-//! in-memory cluster. Every wait is for a response and has a timeout.
+//! journal runs the same claims in `crates/unanimity-raft/src/journal/replicated/duties_test.rs`,
+//! which has access to the in-memory cluster. Every wait is for a response and has a timeout.
 
-#[path = "../../../src/journal/test_kit.rs"]
 mod test_kit;
 
 #[macro_use]

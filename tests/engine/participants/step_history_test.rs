@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::step_subject_test::{Change, Kind, Subject};
 use super::test_kit::{Random, answer, step_call, with_compensation};
 use super::*;
-use crate::base::seed::{budgeted, sized};
+use crate::support::seed::{budgeted, sized};
 
 const HISTORIES: usize = 1_000;
 const KEYS: [&str; 3] = ["a", "b", "c"];

@@ -61,7 +61,7 @@ def test_the_folders_stay_small():
     assert len([*PACKAGE.glob("_*/__init__.py")]) <= 14
     sizes = Counter(
         path.parent
-        for root in ("python", "src", "unanimity-core/src", "tests/python/support")
+        for root in ("python", "src", *ROOT.glob("crates/*/src"), "tests/python/support")
         for path in (ROOT / root).rglob("*")
         if path.suffix in (".py", ".rs") and not path.stem.endswith("_test")
         if path.stem not in ("__init__", "mod")

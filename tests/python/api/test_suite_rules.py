@@ -205,7 +205,11 @@ _NEVER_CONNECTED = {
 
 def test_no_test_names_a_fixed_port_or_another_network():
     files = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.rs")]
-    files += [*ROOT.glob("src/**/*_test.rs"), *ROOT.glob("src/**/tests.rs")]
+    files += [
+        file
+        for folder in (ROOT / "src", *ROOT.glob("crates/*/src"))
+        for file in (*folder.rglob("*_test.rs"), *folder.rglob("tests.rs"))
+    ]
     found = [
         f"{file.relative_to(ROOT)}: {match[0]}"
         for file in files

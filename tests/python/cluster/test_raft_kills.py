@@ -24,8 +24,8 @@ AT_ONCE = 3
 CALLS_AT_ONCE = 4
 CALLS_MAX = 2_000
 COMPACTION = 20
-SOURCE = ROOT / "src"
-PLACES = ("consensus/raft", "db/segments")
+SOURCE = ROOT / "crates"
+PLACES = ("unanimity-raft/src/consensus/raft", "unanimity-ports/src/db/segments")
 
 Told = dict[str, str]
 """The acknowledged decisions, by id."""

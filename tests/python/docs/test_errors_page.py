@@ -24,7 +24,7 @@ _OTHER = {"journal.db", "lock.replacing", "memory.id", "step.lua", "step.now"}
 def _shipped() -> Iterator[Path]:
     for folder, suffix in (
         ("src", "rs"),
-        ("unanimity-core/src", "rs"),
+        ("crates", "rs"),
         ("python/bindings/src", "rs"),
         ("python", "py"),
     ):

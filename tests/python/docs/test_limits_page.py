@@ -21,17 +21,29 @@ PAGE = (ROOT / "docs" / "reference" / "limits.md").read_text()
 ROWS = [
     (
         "operations and metadata",
-        "src/journal/mod.rs:REQUEST_BYTES_MAX",
+        "crates/unanimity-ports/src/journal/mod.rs:REQUEST_BYTES_MAX",
         "src/engine/admission/intake.rs",
     ),
-    ("the same with a journal in PostgreSQL", "src/journal/postgres/mod.rs:BATCH_BYTES_MAX", ""),
-    ("the same with a journal in a cluster", "src/journal/replicated/mod.rs:BATCH_BYTES_MAX", ""),
-    ("body of an event", "src/events/check.rs:BODY_BYTES_MAX", "src/events/check.rs"),
+    (
+        "the same with a journal in PostgreSQL",
+        "crates/unanimity-postgres/src/journal/postgres/mod.rs:BATCH_BYTES_MAX",
+        "",
+    ),
+    (
+        "the same with a journal in a cluster",
+        "crates/unanimity-raft/src/journal/replicated/mod.rs:BATCH_BYTES_MAX",
+        "",
+    ),
+    (
+        "body of an event",
+        "crates/unanimity-ports/src/events/check.rs:BODY_BYTES_MAX",
+        "crates/unanimity-ports/src/events/check.rs",
+    ),
     ("nesting of a value", "python/bindings/src/values/convert.rs:DEPTH_MAX", ""),
     (
         "`coordination_id`, names",
-        "unanimity-core/src/model/ids.rs:ID_CHARACTERS_MAX",
-        "unanimity-core/src/model/ids.rs",
+        "crates/unanimity-core/src/model/ids.rs:ID_CHARACTERS_MAX",
+        "crates/unanimity-core/src/model/ids.rs",
     ),
     (
         "`coordination_id` of a chor",
@@ -40,25 +52,29 @@ ROWS = [
     ),
     (
         "resource of a lock",
-        "unanimity-core/src/model/lock.rs:RESOURCE_CHARACTERS_MAX",
-        "unanimity-core/src/model/ids.rs",
+        "crates/unanimity-core/src/model/lock.rs:RESOURCE_CHARACTERS_MAX",
+        "crates/unanimity-core/src/model/ids.rs",
     ),
-    ("id, type and stream", "src/events/check.rs:CHARACTERS_MAX", "src/events/check.rs"),
+    (
+        "id, type and stream",
+        "crates/unanimity-ports/src/events/check.rs:CHARACTERS_MAX",
+        "crates/unanimity-ports/src/events/check.rs",
+    ),
     (
         "calls and events in",
-        "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
-        "unanimity-core/src/protocol/workflow/growth.rs",
+        "crates/unanimity-core/src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
+        "crates/unanimity-core/src/protocol/workflow/growth.rs",
     ),
     (
         "values and received messages in the history",
-        "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX",
+        "crates/unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX",
         "",
     ),
     ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/admission/permits.rs"),
     (
         "requests that wait for locks",
-        "src/locks/local.rs:WAITS_MAX",
-        "unanimity-core/src/protocol/lock_table/acquire.rs",
+        "crates/unanimity-local/src/locks/local.rs:WAITS_MAX",
+        "crates/unanimity-core/src/protocol/lock_table/acquire.rs",
     ),
 ]
 

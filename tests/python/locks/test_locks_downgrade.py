@@ -1,6 +1,6 @@
 """Downgrading a lock admits compatible requests and no others, on every kind of manager.
 
-The rule is implemented in `unanimity-core/src/protocol/lock_table`.
+The rule is implemented in `crates/unanimity-core/src/protocol/lock_table`.
 """
 
 from __future__ import annotations

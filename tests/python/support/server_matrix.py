@@ -199,8 +199,8 @@ def check(entry: Entry, prefix: Path) -> int:
     pytest += ["-k", entry.keyword]
     commands = [[*pytest, *(f"tests/python/{test}" for test in entry.tests)]]
     if entry.engine:
-        nextest = ["cargo", "nextest", "run", "-p", "unanimity", "--all-features"]
-        commands.append([*nextest, "-E", entry.engine])
+        nextest = ["cargo", "nextest", "run", "--workspace", "--exclude=unanimity-python"]
+        commands.append([*nextest, "--all-features", "-E", entry.engine])
     passed = 0
     for command in commands:
         done = subprocess.run(

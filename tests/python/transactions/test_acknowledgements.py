@@ -1,6 +1,7 @@
 """Responses to callers match the journal, with real journals and stores.
 
-The engine simulation (`src/simulated_cluster/engines`) covers these races step by step.
+The engine simulation (`tests/simulation/simulated_cluster/engines`) covers these races step by
+step.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 //! Plain data types with serialization, validation and conversion. This is layer 0: every layer may
 //! use it, and it depends on no other.
 
+pub mod decode;
 pub mod event;
 pub mod ids;
 pub mod intervention;

@@ -9,10 +9,10 @@ mod lock_matrix;
 mod lock_table;
 mod protocols_page;
 #[allow(dead_code, reason = "shared with the engine's tests")]
-#[path = "../../../tests/engine/support/random.rs"]
+#[path = "../../../../tests/engine/support/random.rs"]
 mod random;
 mod scenarios;
 #[allow(dead_code, reason = "shared with the engine's tests")]
-#[path = "../../../tests/engine/support/seed.rs"]
+#[path = "../../../../tests/engine/support/seed.rs"]
 mod seed;
 mod tidy;

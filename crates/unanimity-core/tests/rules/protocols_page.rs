@@ -1,7 +1,7 @@
 //! `docs/internals/protocols.md` is generated from the transition tables and must match them.
 //!
 //! `UPDATE_DOCS=1` writes the page. Details of the rules are in the module documentation of
-//! `unanimity-core/src/protocol`.
+//! `crates/unanimity-core/src/protocol`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,7 +30,7 @@ itself.
 Each coordination has its own state machine. Actions that are listed after a record wait until
 the record is as durable as the row says: *forced* is on disk, *accepted* has its place in the
 log, *lazy* is not waited for. `same` means that the state does not change. A scenario in
-`unanimity-core/tests/scenarios/two_phase` or the simulation covers every row.
+`crates/unanimity-core/tests/scenarios/two_phase` or the simulation covers every row.
 
 ### States
 
@@ -44,7 +44,7 @@ is the decision. The order of the log determines each event's version and global
 participating store has a projection that passes it every event in order. The machine waits
 until these projections have applied the events of its request. Event sourcing takes no locks:
 the expected version isolates the writers of a stream. A scenario in
-`unanimity-core/tests/scenarios/event_sourcing` covers every row.
+`crates/unanimity-core/tests/scenarios/event_sourcing` covers every row.
 
 ### States
 
@@ -71,7 +71,7 @@ compensated in reverse order. After the pivot, a saga only goes forward. Three t
 disk before the next action: the intent before a step is called, the result before a dependent
 step is called, and the decision to abort before the first compensation. One input can trigger
 several rows, one after the other. Rows with the input `any` apply as soon as their condition is
-true. A scenario in `unanimity-core/tests/scenarios/saga` covers every row.
+true. A scenario in `crates/unanimity-core/tests/scenarios/saga` covers every row.
 
 ### States
 
@@ -82,7 +82,7 @@ const EVENTUAL: &str = "
 
 The begin record is the decision. Then each operation is delivered separately. Operations on the
 same key are delivered in the order in which their coordinations were accepted. A scenario in
-`unanimity-core/tests/scenarios/eventual` covers every row.
+`crates/unanimity-core/tests/scenarios/eventual` covers every row.
 
 ### States
 
@@ -94,7 +94,8 @@ const RUNS: &str = "
 A run is one coordination with a history and an inbox
 ([decision 0016](decisions/0016-workflows-as-a-state-machine.md)). Every input changes its state,
 and rows with the input `any` then apply as soon as their condition is true. Queues and schedules
-have the same lifecycle, but never end. A scenario in `unanimity-core/tests/scenarios/workflow`
+have the same lifecycle, but never end. A scenario in
+`crates/unanimity-core/tests/scenarios/workflow`
 covers every row of this table and the next two.
 
 ### States
@@ -126,7 +127,7 @@ const QUEUES: &str = "
 A run requests each slot with a ticket, and reports its stages with messages
 ([decision 0017](decisions/0017-queues-and-schedules-as-dispatchers.md)). This table is for one
 ticket. A notice is sent after its record, and again until it has arrived. A scenario in
-`unanimity-core/tests/scenarios/queue` covers every row.
+`crates/unanimity-core/tests/scenarios/queue` covers every row.
 
 ### States
 
@@ -136,7 +137,8 @@ const SCHEDULES: &str = "
 ## Schedules
 
 One record advances a schedule and chooses its run, whose id contains the time. A schedule that is
-paused or deleted has no due time. A scenario in `unanimity-core/tests/scenarios/schedule` covers
+paused or deleted has no due time. A scenario in
+`crates/unanimity-core/tests/scenarios/schedule` covers
 every row.
 
 ### States
@@ -304,7 +306,7 @@ fn diagram(rows: &[Row]) -> String {
 
 #[test]
 fn the_page_matches_the_tables() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/protocols.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/protocols.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&file, page()).expect("the page can be written");
     }

@@ -9,8 +9,8 @@ use std::fs;
 
 use source::{Language, Source, files, root, sources};
 
-/// What each top-level module in `src/` may import. Imports only go to lower layers, never to
-/// siblings.
+/// What each top-level module may import, in whichever crate it is. Imports only go to lower
+/// layers, never to siblings.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("base", &["model"]),
@@ -25,23 +25,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("events", LAYER_2),
     ("observe", LAYER_2),
     ("engine", ENGINE),
-    // Test-only: simulates the entire cluster, or several engines, in one run.
-    ("simulated_cluster", SIMULATION),
 ];
 const LAYER_2: &[&str] = &["model", "base", "protocol", "db", "cluster", "config"];
-const SIMULATION: &[&str] = &[
-    "model",
-    "base",
-    "protocol",
-    "db",
-    "cluster",
-    "journal",
-    "locks",
-    "consensus",
-    "participants",
-    "events",
-    "engine",
-];
 const ENGINE: &[&str] = &[
     "model",
     "base",
@@ -57,7 +42,7 @@ const ENGINE: &[&str] = &[
     "observe",
 ];
 
-/// Each word, with the only path prefixes under which code may use it.
+/// Each word, with the only path prefixes in a crate under which code may use it.
 const ONLY_IN: &[(&str, &[&str])] = &[
     (
         "rusqlite",
@@ -85,12 +70,21 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("rustls", &["src/db/postgres", "src/db/tls", "src/consensus/raft/transport", "tests/"]),
     ("zookeeper_client", &["src/locks/zookeeper", "tests/"]),
     ("async_nats", &["src/events/nats", "tests/"]),
-    ("redis", &["src/participants/", "python/bindings/src/stores", "tests/", "benches/redis"]),
+    (
+        "redis",
+        &[
+            "src/lib.rs",
+            "src/participants",
+            "python/bindings/src/stores",
+            "tests/",
+            "benches/redis",
+        ],
+    ),
     ("mysql_async", &["src/participants/mysql", "tests/", "benches/mysql"]),
     ("pyo3", &["python/bindings/"]),
 ];
 
-const CORE: &str = "unanimity-core/";
+const CORE: &str = "crates/unanimity-core/";
 /// The crates that the core may depend on, because they do no I/O.
 const PURE_CRATES: &str = "aho-corasick base64 blake3 compact_str croner foldhash itoa jiff memchr \
                            serde serde_json sha2 thiserror";
@@ -115,19 +109,19 @@ const IMPURE: &[&str] = &[
 ];
 /// Files in which hash order is not observable, because they only do lookups or sort the result.
 const HASH_ALLOWED: &[&str] = &[
-    "unanimity-core/src/model/request.rs",
-    "unanimity-core/src/protocol/lock_table/registry.rs",
-    "unanimity-core/src/protocol/replica/locks.rs",
-    "unanimity-core/src/protocol/snapshot.rs",
+    "crates/unanimity-core/src/model/request.rs",
+    "crates/unanimity-core/src/protocol/lock_table/registry.rs",
+    "crates/unanimity-core/src/protocol/replica/locks.rs",
+    "crates/unanimity-core/src/protocol/snapshot.rs",
 ];
 
 const LINE_COLUMNS_MAX: usize = 100;
 /// Tables whose rows each take two lines.
 const WIDE_TABLES: &[&str] = &[
-    "unanimity-core/src/protocol/two_phase/rules.rs",
-    "unanimity-core/src/protocol/lock_table/rules.rs",
-    "unanimity-core/src/protocol/saga/rules.rs",
-    "unanimity-core/src/protocol/eventual/rules.rs",
+    "crates/unanimity-core/src/protocol/two_phase/rules.rs",
+    "crates/unanimity-core/src/protocol/lock_table/rules.rs",
+    "crates/unanimity-core/src/protocol/saga/rules.rs",
+    "crates/unanimity-core/src/protocol/eventual/rules.rs",
 ];
 
 fn fail_on(offences: &[String]) {
@@ -152,14 +146,19 @@ fn lines_with_word(text: &str, word: &str) -> Vec<usize> {
     lines
 }
 
+/// `src/lib.rs` for `crates/<name>/src/lib.rs`.
+fn in_crate(path: &str) -> &str {
+    path.strip_prefix("crates/").and_then(|rest| rest.split_once('/')).map_or(path, |it| it.1)
+}
+
 fn engine_sources() -> Vec<Source> {
-    let is_engine = |it: &Source| it.path.trim_start_matches(CORE).starts_with("src/");
+    let is_engine = |it: &Source| in_crate(&it.path).starts_with("src/");
     sources().into_iter().filter(is_engine).collect()
 }
 
 /// `model` for `src/model/ids.rs`, with the depth of the file's module under the root.
 fn module_of(path: &str) -> (String, usize) {
-    let inner = path.trim_start_matches(CORE).trim_start_matches("src/");
+    let inner = in_crate(path).trim_start_matches("src/");
     let inner = inner.trim_end_matches(".rs").trim_end_matches("/mod");
     (inner.split('/').next().unwrap_or_default().to_owned(), inner.split('/').count())
 }
@@ -256,7 +255,7 @@ fn drivers_and_bindings_are_named_only_where_they_belong() {
     let mut offences = Vec::new();
     for source in sources().iter().filter(|source| source.language == Language::Rust) {
         for (word, places) in ONLY_IN {
-            let is_allowed = places.iter().any(|place| source.path.starts_with(place));
+            let is_allowed = places.iter().any(|place| in_crate(&source.path).starts_with(place));
             if is_allowed || !source.text.contains(word) {
                 continue;
             }
@@ -276,7 +275,8 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
     for source in engine_sources() {
         let (module, _) = module_of(&source.path);
         // A port's own file is `src/<port>/mod.rs`; deeper ones belong to an adapter.
-        let depth = source.path.matches('/').count();
+        let path = in_crate(&source.path);
+        let depth = path.matches('/').count();
         let is_port = source.path.ends_with("/mod.rs") && module != "engine" && depth == 2;
         // The driver, requests and notifications of a connection, which end when it closes.
         let owners = [
@@ -286,9 +286,9 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
             "src/db/postgres/first_query.rs",
             "src/db/postgres/session.rs",
         ];
-        let is_connection = owners.contains(&source.path.as_str());
+        let is_connection = owners.contains(&path);
         let is_adapter = adapters.contains(&module.as_str()) && !is_port;
-        let is_wrapper = source.path == "src/base/tasks.rs";
+        let is_wrapper = path == "src/base/tasks.rs";
         let may = source.is_test() || is_adapter || is_connection || is_wrapper;
         for spawn in ["tokio::spawn", "thread::spawn", ".spawn(", "spawn_boxed("] {
             if !may && source.shipped_code().contains(spawn) {
@@ -415,7 +415,7 @@ fn link_targets(page: &str) -> Vec<String> {
 
 #[test]
 fn links_between_pages_resolve() {
-    let mut pages = files(&["docs", "examples", "tests", "benches", "unanimity-core"], "md");
+    let mut pages = files(&["docs", "examples", "tests", "benches", "crates"], "md");
     pages.extend(["README.md", "CHANGELOG.md"].map(|name| root().join(name)));
     let mut offences = Vec::new();
     for page in pages.iter().filter(|page| page.exists()) {

@@ -3,6 +3,7 @@
 //! Performance is not tested. Invariant: no test waits, because the store responds inline.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::memory::MemoryStore;
 use super::test_kit::{
@@ -10,6 +11,10 @@ use super::test_kit::{
     is_already_prepared, listed, prepare, prepare_call, put, refused,
 };
 use super::*;
+use crate::base::reply::Reply;
+use crate::model::ids::{ClusterId, StoreName};
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::value::Value;
 
 type Effects = Vec<(String, Option<i64>)>;
 

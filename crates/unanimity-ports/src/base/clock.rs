@@ -6,7 +6,6 @@ use crate::model::time::Timestamp;
 
 /// Returns the current wall-clock time.
 pub fn now() -> Timestamp {
-    #[cfg(test)]
     if let Some(simulated) = super::simulated::wall_clock() {
         return simulated;
     }
@@ -16,7 +15,6 @@ pub fn now() -> Timestamp {
 
 /// Reads the monotonic clock. In a simulation, this is the paused clock of the current runtime.
 pub fn monotonic() -> Instant {
-    #[cfg(test)]
     if super::simulated::is_on() {
         return tokio::time::Instant::now().into_std();
     }

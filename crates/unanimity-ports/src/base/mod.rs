@@ -7,17 +7,16 @@ pub mod clock;
 pub mod failpoint;
 pub mod histogram;
 #[cfg(test)]
-#[path = "../../tests/engine/support/port.rs"]
-pub(crate) mod port;
-#[cfg(test)]
-#[path = "../../tests/engine/support/random.rs"]
+#[allow(dead_code, reason = "shared by several test programs")]
+#[path = "../../../../tests/engine/support/random.rs"]
 pub(crate) mod random;
 pub mod reply;
 #[cfg(test)]
-#[path = "../../tests/engine/support/seed.rs"]
+#[allow(dead_code, reason = "shared by several test programs")]
+#[path = "../../../../tests/engine/support/seed.rs"]
 pub(crate) mod seed;
-#[cfg(test)]
-pub(crate) mod simulated;
+#[doc(hidden)]
+pub mod simulated;
 pub mod stamps;
 pub mod sync;
 pub mod system;

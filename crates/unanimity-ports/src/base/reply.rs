@@ -3,6 +3,11 @@
 //! Invariant: the callback runs exactly once, either with the response or, if the reply is dropped,
 //! with the value that represents a lost response.
 
+use std::sync::mpsc::{RecvError, RecvTimeoutError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use super::sync::lock;
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::step::StepAnswer;
 
@@ -15,6 +20,18 @@ pub struct Reply<T: Lost>(Option<Callback<T>>);
 pub trait Lost {
     /// The value that represents a lost response.
     fn lost() -> Self;
+}
+
+/// Implements [`Lost`] for results with this error, which other crates cannot do directly.
+pub trait LostError {
+    /// The error that represents a lost response.
+    fn lost() -> Self;
+}
+
+impl<T, E: LostError> Lost for Result<T, E> {
+    fn lost() -> Self {
+        Err(E::lost())
+    }
 }
 
 impl<T: Lost> Reply<T> {
@@ -70,10 +87,60 @@ pub async fn answer_of<T: Lost + Send + 'static>(call: impl FnOnce(Reply<T>)) ->
     answer.await.unwrap_or_else(|_| T::lost())
 }
 
-/// Returns a reply, and a channel that receives its response.
-pub fn channel<T: Lost + Send + 'static>() -> (Reply<T>, std::sync::mpsc::Receiver<T>) {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    (Reply::new(move |answer| drop(sender.send(answer))), receiver)
+/// Returns a reply, and a receiver that blocks until its response arrives.
+pub fn channel<T: Lost + Send + 'static>() -> (Reply<T>, Receiver<T>) {
+    let slot = Arc::new(Slot { state: Mutex::new(State::Empty), filled: Condvar::new() });
+    let receiver = Receiver(Arc::clone(&slot));
+    let reply = Reply::new(move |answer| {
+        *lock(&slot.state) = State::Full(answer);
+        slot.filled.notify_all();
+    });
+    (reply, receiver)
+}
+
+/// Receives one response, like the receiver of `std::sync::mpsc`, whose code is many times larger
+/// for each type.
+pub struct Receiver<T>(Arc<Slot<T>>);
+
+struct Slot<T> {
+    state: Mutex<State<T>>,
+    filled: Condvar,
+}
+
+enum State<T> {
+    Empty,
+    Full(T),
+    Taken,
+}
+
+impl<T> Receiver<T> {
+    /// Waits for the response. Fails if it has already been received.
+    pub fn recv(&self) -> Result<T, RecvError> {
+        let waited = self.0.filled.wait_while(lock(&self.0.state), State::is_empty);
+        waited.unwrap_or_else(PoisonError::into_inner).take().map_err(|_| RecvError)
+    }
+
+    /// Like [`Self::recv`], with a time limit.
+    pub fn recv_timeout(&self, limit: Duration) -> Result<T, RecvTimeoutError> {
+        let waited = self.0.filled.wait_timeout_while(lock(&self.0.state), limit, State::is_empty);
+        waited.unwrap_or_else(PoisonError::into_inner).0.take()
+    }
+}
+
+impl<T> State<T> {
+    fn is_empty(&mut self) -> bool {
+        matches!(self, Self::Empty)
+    }
+
+    fn take(&mut self) -> Result<T, RecvTimeoutError> {
+        if self.is_empty() {
+            return Err(RecvTimeoutError::Timeout);
+        }
+        match std::mem::replace(self, Self::Taken) {
+            Self::Full(answer) => Ok(answer),
+            _ => Err(RecvTimeoutError::Disconnected),
+        }
+    }
 }
 
 /// The message for a lost response.
@@ -112,5 +179,18 @@ mod tests {
         assert_eq!(answers.recv(), Ok(Vote::Commit));
         assert!(matches!(answers.recv(), Ok(Vote::Unknown { .. })));
         assert!(answers.recv().is_err());
+    }
+
+    #[test]
+    fn a_channel_delivers_its_response_once() {
+        let (reply, receiver) = channel();
+        assert_eq!(receiver.recv_timeout(Duration::ZERO), Err(RecvTimeoutError::Timeout));
+        let sender = std::thread::spawn(move || reply.send(Vote::Commit));
+        assert_eq!(receiver.recv_timeout(Duration::MAX), Ok(Vote::Commit));
+        assert_eq!(receiver.recv(), Err(RecvError));
+        sender.join().unwrap();
+        let (reply, receiver) = channel();
+        drop(reply);
+        assert!(matches!(receiver.recv(), Ok(Vote::Unknown { .. })));
     }
 }

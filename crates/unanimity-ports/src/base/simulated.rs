@@ -1,26 +1,28 @@
 //! Simulated parts of the machine for tests: random numbers, the wall clock, and the disk cache.
 //!
 //! They only apply to a thread that has called [`begin`]. Other threads use the real ones.
-//! `simulated_cluster` runs the simulation. On Linux, hashed collections and tokio's `select!` take
-//! their random seeds from the C library's `getrandom`, which this file replaces. Files are real,
-//! but unsynced writes can be undone to simulate a power failure. Invariant: on a single thread of
-//! a new process, the same seed produces the same numbers.
+//! `tests/simulation` runs the simulation. Files are real, but unsynced writes can be undone to
+//! simulate a power failure. Invariants: on a single thread of a new process, the same seed
+//! produces the same numbers. Without debug assertions, [`is_on`] is the constant `false`, so a
+//! release contains none of the hooks.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
+use super::system::{FileExt as _, FileId, fstat, stat};
 use crate::model::time::Timestamp;
+
+const HAS_HOOKS: bool = cfg!(debug_assertions);
 
 /// The unit in which a disk atomically keeps or loses a write.
 const SECTOR_BYTES: usize = 512;
 
 /// A disk or log fault that a test injects to verify that it is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub enum Flaw {
     /// A sync returns without writing anything to disk.
     NoSync,
     /// The log does not store the node's vote.
@@ -30,7 +32,7 @@ pub(crate) enum Flaw {
 /// A write that has not reached the disk yet.
 struct Unsynced {
     file: File,
-    inode: u64,
+    inode: FileId,
     at: u64,
     before: Vec<u8>,
     after: Vec<u8>,
@@ -56,28 +58,33 @@ fn with<T>(work: impl FnOnce(&mut Run) -> T) -> Option<T> {
 }
 
 /// Starts the simulation on this thread.
-pub(crate) fn begin(seed: u64, flaw: Option<Flaw>) {
+#[expect(clippy::assertions_on_constants, reason = "other tests must build for a release")]
+pub fn begin(seed: u64, flaw: Option<Flaw>) {
+    assert!(HAS_HOOKS, "a simulation needs debug assertions; build it without --release");
     let (wall, sync_millis, unsynced) = (Timestamp(1), (1, 1), Vec::new());
     let run = Run { random_state: seed, wall, sync_millis, flaw, unsynced };
     RUN.with(|current| *current.borrow_mut() = Some(run));
 }
 
-pub(crate) fn is_on() -> bool {
-    with(|_| ()).is_some()
+#[inline]
+pub fn is_on() -> bool {
+    HAS_HOOKS && with(|_| ()).is_some()
 }
 
-pub(crate) fn has(flaw: Flaw) -> bool {
-    with(|run| run.flaw == Some(flaw)) == Some(true)
+#[inline]
+pub fn has(flaw: Flaw) -> bool {
+    is_on() && with(|run| run.flaw == Some(flaw)) == Some(true)
 }
 
 /// Switches to another simulated process, with its wall clock and its range of sync latencies in
 /// milliseconds.
-pub(crate) fn switch_process(wall: Timestamp, sync_millis: (u64, u64)) {
+pub fn switch_process(wall: Timestamp, sync_millis: (u64, u64)) {
     with(|run| (run.wall, run.sync_millis) = (wall, sync_millis));
 }
 
-pub(crate) fn wall_clock() -> Option<Timestamp> {
-    with(|run| run.wall)
+#[inline]
+pub fn wall_clock() -> Option<Timestamp> {
+    if HAS_HOOKS { with(|run| run.wall) } else { None }
 }
 
 /// Returns the run's next random number (`SplitMix64`; Steele, Lea, Flood 2014).
@@ -91,12 +98,13 @@ fn draw(run: &mut Run) -> u64 {
 
 /// Returns log segment sizes that are small enough for a short run to fill several. `None` outside
 /// a simulation.
-pub(crate) fn segment_sizes() -> Option<(u64, u64)> {
+#[inline]
+pub fn segment_sizes() -> Option<(u64, u64)> {
     is_on().then_some((64 << 10, 128 << 10))
 }
 
 /// Fills `bytes` with the run's random numbers. Returns false outside a simulation.
-pub(crate) fn fill(bytes: &mut [u8]) -> bool {
+pub fn fill(bytes: &mut [u8]) -> bool {
     let filled = with(|run| {
         for part in bytes.chunks_mut(8) {
             part.copy_from_slice(&draw(run).to_le_bytes()[..part.len()]);
@@ -106,7 +114,7 @@ pub(crate) fn fill(bytes: &mut [u8]) -> bool {
 }
 
 /// How long the next sync takes.
-pub(crate) fn sync_time() -> Duration {
+pub fn sync_time() -> Duration {
     let millis =
         with(|run| run.sync_millis.0 + draw(run) % (run.sync_millis.1 - run.sync_millis.0 + 1));
     Duration::from_millis(millis.unwrap_or(0))
@@ -114,12 +122,13 @@ pub(crate) fn sync_time() -> Duration {
 
 /// Writes, and saves the previous content so that a power failure can restore it. `None` outside a
 /// simulation.
-pub(crate) fn write(file: &File, at: u64, bytes: &[u8]) -> Option<io::Result<()>> {
+#[inline]
+pub fn write(file: &File, at: u64, bytes: &[u8]) -> Option<io::Result<()>> {
     is_on().then(|| {
         let mut before = vec![0; bytes.len()];
         file.read_exact_at(&mut before, at)?;
         file.write_all_at(bytes, at)?;
-        let (copy, inode) = (file.try_clone()?, file.metadata()?.ino());
+        let (copy, inode) = (file.try_clone()?, fstat(file)?.id);
         let after = bytes.to_vec();
         let write = Unsynced { file: copy, inode, at, before, after };
         with(|run| run.unsynced.push(write));
@@ -128,9 +137,10 @@ pub(crate) fn write(file: &File, at: u64, bytes: &[u8]) -> Option<io::Result<()>
 }
 
 /// Makes a file's writes durable. `None` outside a simulation.
-pub(crate) fn sync(file: &File) -> Option<io::Result<()>> {
+#[inline]
+pub fn sync(file: &File) -> Option<io::Result<()>> {
     is_on().then(|| {
-        let inode = file.metadata()?.ino();
+        let inode = fstat(file)?.id;
         if !has(Flaw::NoSync) {
             with(|run| run.unsynced.retain(|write| write.inode != inode));
         }
@@ -140,10 +150,10 @@ pub(crate) fn sync(file: &File) -> Option<io::Result<()>> {
 
 /// Simulates a power failure for the files in `folder`. A random unsynced write is torn, all later
 /// ones are lost, and all earlier ones survive.
-pub(crate) fn lose_unsynced(folder: &Path) -> io::Result<usize> {
+pub fn lose_unsynced(folder: &Path) -> io::Result<usize> {
     let mut inodes = Vec::new();
     for entry in fs::read_dir(folder)? {
-        inodes.push(entry?.metadata()?.ino());
+        inodes.push(stat(&entry?.path())?.id);
     }
     let lost = with(|run| {
         let all = std::mem::take(&mut run.unsynced);
@@ -178,25 +188,4 @@ fn tear(write: &Unsynced, random: u64) -> io::Result<()> {
         (at, rest, random) = (at + part.len() as u64, others, random.rotate_right(2));
     }
     Ok(())
-}
-
-/// Replaces the C library's function, so that a simulated thread gets its run's random numbers.
-///
-/// # Safety
-/// `buffer` must have room for `length` bytes, as with the C library's function.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
-    if length == 0 {
-        return 0;
-    }
-    // SAFETY: the caller guarantees the length, and exclusive access to the bytes.
-    let bytes = unsafe { std::slice::from_raw_parts_mut(buffer, length) };
-    if !fill(bytes) && File::open("/dev/urandom").and_then(|file| read(file, bytes)).is_err() {
-        return -1;
-    }
-    isize::try_from(length).unwrap_or(-1)
-}
-
-fn read(mut file: File, bytes: &mut [u8]) -> io::Result<()> {
-    io::Read::read_exact(&mut file, bytes)
 }

@@ -48,15 +48,15 @@ impl<T: Send + 'static> SpawnBoxed<T> for &mut JoinSet<T> {
 /// The shared runtime may have only one worker. If heartbeats ran there, a busy worker could let
 /// the session expire and lose its locks, even though both the holder and the server are healthy.
 /// Do not run work here that scales with the number of locks or waiters.
-pub(crate) struct Heartbeats {
+pub struct Heartbeats {
     /// Spawns tasks on the thread.
-    pub(crate) handle: Handle,
+    pub handle: Handle,
     _alive: Option<oneshot::Sender<()>>,
 }
 
 impl Heartbeats {
     /// Starts the thread. If that fails, heartbeats run on `fallback`.
-    pub(crate) fn start(fallback: &Handle) -> Self {
+    pub fn start(fallback: &Handle) -> Self {
         match Self::try_start() {
             Ok(heartbeats) => heartbeats,
             Err(error) => {

@@ -20,9 +20,6 @@
 //! 7. When the last journal of the process is closed, the adapter gets [`Command::Retire`] applied
 //!    before any later proposal. For an earlier one, it uses [`Command::RetireStores`].
 
-#[cfg(test)]
-pub(crate) mod memory;
-
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

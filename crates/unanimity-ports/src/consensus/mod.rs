@@ -6,9 +6,6 @@
 //! proposal, and as [`DecisionStatus::Unknown`] for a read, which the engine retries. Every method
 //! returns immediately.
 
-pub mod log_table;
-pub mod raft;
-
 use crate::base::reply::{Lost, Reply};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;

@@ -5,6 +5,7 @@
 //! database that belongs to another program, has a newer schema, or is damaged is rejected before
 //! anything is written to it.
 
+pub mod decision_table;
 pub mod identity;
 pub mod instance;
 pub mod lock_file;
@@ -14,9 +15,6 @@ pub mod private;
 pub mod process;
 pub mod segments;
 pub mod sqlite;
-pub(crate) mod tls;
-
-pub use self::tls::certificate_expiries;
 
 /// Why a database cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

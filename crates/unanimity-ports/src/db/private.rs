@@ -179,8 +179,10 @@ mod tests {
 
     #[test]
     fn no_other_place_makes_files_of_its_own() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let (mut folders, mut found) = (vec![root.join("src")], Vec::new());
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+        let crates = fs::read_dir(root.join("crates")).unwrap().map(|it| it.unwrap().path());
+        let mut folders: Vec<_> = crates.chain([root.into()]).map(|it| it.join("src")).collect();
+        let mut found = Vec::new();
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).unwrap() {
                 let path = entry.unwrap().path();
@@ -190,7 +192,7 @@ mod tests {
                 }
                 let name = path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
                 let is_test = ["test", "simulated"].iter().any(|word| name.contains(word));
-                if is_test || MAY.iter().any(|(may, _)| name.starts_with(may)) {
+                if is_test || MAY.iter().any(|(may, _)| name.contains(may)) {
                     continue;
                 }
                 let text = fs::read_to_string(&path).unwrap();

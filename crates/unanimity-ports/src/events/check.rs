@@ -4,7 +4,7 @@
 use super::{BusEvent, EventBusError, SubscribeRequest};
 
 /// The name prefix of private groups, which belong to a single subscription.
-pub(super) const PRIVATE_GROUP_PREFIX: &str = "(own) ";
+pub const PRIVATE_GROUP_PREFIX: &str = "(own) ";
 
 /// The maximum length of a name. A PostgreSQL index entry is limited to about 2,700 bytes.
 const CHARACTERS_MAX: usize = 512;
@@ -12,7 +12,7 @@ const CHARACTERS_MAX: usize = 512;
 /// The maximum size of a body. SQLite rows and PostgreSQL messages are limited to 1 GB.
 const BODY_BYTES_MAX: usize = 400 << 20;
 
-pub(super) fn check_event(bus: &str, event: &BusEvent) -> Result<(), EventBusError> {
+pub fn check_event(bus: &str, event: &BusEvent) -> Result<(), EventBusError> {
     check_name(bus, "the event's id", &event.id)?;
     check_name(bus, "the event's type", &event.kind)?;
     check_name(bus, "the event's stream", &event.stream)?;
@@ -25,10 +25,7 @@ pub(super) fn check_event(bus: &str, event: &BusEvent) -> Result<(), EventBusErr
     })
 }
 
-pub(super) fn check_subscription(
-    bus: &str,
-    request: &SubscribeRequest,
-) -> Result<(), EventBusError> {
+pub fn check_subscription(bus: &str, request: &SubscribeRequest) -> Result<(), EventBusError> {
     if let Some(kind) = &request.kind {
         check_name(bus, "the type to subscribe to", kind)?;
     }

@@ -18,42 +18,42 @@ const HELD_TARGET: usize = 2_048;
 
 /// An event of a claimed stream.
 #[derive(Clone, Debug)]
-pub(super) struct ClaimedEvent {
-    pub(super) position: i64,
+pub struct ClaimedEvent {
+    pub position: i64,
     /// Whether the event was previously parked.
-    pub(super) is_redriven: bool,
-    pub(super) event: Arc<BusEvent>,
+    pub is_redriven: bool,
+    pub event: Arc<BusEvent>,
 }
 
 /// A claimed stream with its next events, in order.
 #[derive(Debug)]
-pub(super) struct StreamBatch {
-    pub(super) stream: String,
+pub struct StreamBatch {
+    pub stream: String,
     /// How many processes have died while handling the first event.
-    pub(super) deaths: u32,
-    pub(super) events: Vec<ClaimedEvent>,
+    pub deaths: u32,
+    pub events: Vec<ClaimedEvent>,
 }
 
 /// An event to park.
 #[derive(Clone, Debug)]
-pub(super) struct Park {
-    pub(super) event_id: String,
-    pub(super) attempts: u32,
-    pub(super) message: String,
-    pub(super) at: Timestamp,
+pub struct Park {
+    pub event_id: String,
+    pub attempts: u32,
+    pub message: String,
+    pub at: Timestamp,
 }
 
 /// The results of a stream's events, to be saved in the store.
 #[derive(Debug, Default)]
-pub(super) struct Report {
-    pub(super) stream: String,
+pub struct Report {
+    pub stream: String,
     /// The last settled position.
-    pub(super) handled: Option<i64>,
+    pub handled: Option<i64>,
     /// Redriven events that were handled.
-    pub(super) redriven: Vec<String>,
-    pub(super) parked: Vec<Park>,
+    pub redriven: Vec<String>,
+    pub parked: Vec<Park>,
     /// Whether to release the claim, so that other subscriptions can claim the stream.
-    pub(super) is_last: bool,
+    pub is_last: bool,
 }
 
 impl Report {
@@ -79,7 +79,7 @@ struct ClaimedStream {
 
 /// The claimed streams of a subscription.
 #[derive(Debug)]
-pub(super) struct Claims {
+pub struct Claims {
     claimed: HashMap<String, ClaimedStream>,
     streams_max: usize,
     unreported: HashSet<String>,
@@ -87,23 +87,23 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    pub(super) fn new(streams_max: usize) -> Self {
+    pub fn new(streams_max: usize) -> Self {
         let (claimed, unreported) = (HashMap::new(), HashSet::new());
         Self { claimed, streams_max: streams_max.max(1), unreported, is_ending: false }
     }
 
     /// How many more streams may be claimed.
-    pub(super) fn room(&self) -> usize {
+    pub fn room(&self) -> usize {
         if self.is_ending { 0 } else { self.streams_max.saturating_sub(self.claimed.len()) }
     }
 
     /// How many events to fetch per claimed stream.
-    pub(super) fn batch(&self) -> usize {
+    pub fn batch(&self) -> usize {
         (HELD_TARGET / self.streams_max).clamp(4, BATCH_MAX)
     }
 
     /// Adds a claimed stream.
-    pub(super) fn add(&mut self, batch: &StreamBatch) {
+    pub fn add(&mut self, batch: &StreamBatch) {
         let report = Report { stream: batch.stream.clone(), ..Report::default() };
         let mut claim = ClaimedStream { waiting: batch.events.iter().cloned().collect(), report };
         if self.is_ending {
@@ -117,14 +117,14 @@ impl Claims {
 
     /// Whether this copy of an event can still be settled. False once its stream has been lost or
     /// released.
-    pub(super) fn holds(&self, event: &Arc<BusEvent>) -> bool {
+    pub fn holds(&self, event: &Arc<BusEvent>) -> bool {
         let claim = self.claimed.get(&event.stream);
         claim.is_some_and(|claim| claim.waiting.iter().any(|item| Arc::ptr_eq(&item.event, event)))
     }
 
     /// Records that an event was handled or must be parked. Returns false if its stream is no
     /// longer claimed.
-    pub(super) fn settled(&mut self, event: &Arc<BusEvent>, park: Option<Park>) -> bool {
+    pub fn settled(&mut self, event: &Arc<BusEvent>, park: Option<Park>) -> bool {
         let Some(claim) = self.claimed.get_mut(&event.stream) else { return false };
         let mut events = claim.waiting.iter();
         let Some(at) = events.position(|item| Arc::ptr_eq(&item.event, event)) else {
@@ -142,14 +142,14 @@ impl Claims {
     }
 
     /// Releases all streams, and stops claiming new ones.
-    pub(super) fn end(&mut self) {
+    pub fn end(&mut self) {
         self.is_ending = true;
         self.release_all();
     }
 
     /// Releases all streams. Unsettled events will be redelivered, possibly to another
     /// subscription.
-    pub(super) fn release_all(&mut self) {
+    pub fn release_all(&mut self) {
         for (stream, claim) in &mut self.claimed {
             claim.waiting.clear();
             self.unreported.insert(stream.clone());
@@ -157,7 +157,7 @@ impl Claims {
     }
 
     /// Takes the reports to store. If storing them fails, [`Claims::put_back`] restores them.
-    pub(super) fn reports(&mut self) -> Vec<Report> {
+    pub fn reports(&mut self) -> Vec<Report> {
         let mut reports = Vec::new();
         for stream in self.unreported.drain() {
             let Some(claim) = self.claimed.get_mut(&stream) else { continue };
@@ -177,7 +177,7 @@ impl Claims {
     }
 
     /// Restores reports that could not be stored.
-    pub(super) fn put_back(&mut self, reports: Vec<Report>) {
+    pub fn put_back(&mut self, reports: Vec<Report>) {
         for mut report in reports {
             let stream = report.stream.clone();
             self.unreported.insert(stream.clone());
@@ -188,16 +188,16 @@ impl Claims {
         }
     }
 
-    pub(super) fn has(&self, stream: &str) -> bool {
+    pub fn has(&self, stream: &str) -> bool {
         self.claimed.contains_key(stream)
     }
 
-    pub(super) fn streams(&self) -> Vec<String> {
+    pub fn streams(&self) -> Vec<String> {
         self.claimed.keys().cloned().collect()
     }
 
     /// Removes streams that other subscriptions have claimed.
-    pub(super) fn lost(&mut self, streams: &[String]) {
+    pub fn lost(&mut self, streams: &[String]) {
         for stream in streams {
             self.claimed.remove(stream);
             self.unreported.remove(stream);

@@ -17,19 +17,19 @@ use crate::base::sync::lock;
 use crate::protocol::retry::Backoff;
 
 /// Called when a member has results to store. Must not block.
-pub(super) type Wake = Arc<dyn Fn() + Send + Sync>;
+pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// A member of a group.
-pub(super) struct Member {
-    pub(super) id: SubscriptionId,
+pub struct Member {
+    pub id: SubscriptionId,
     /// The group's id in the store, which changes if the group is recreated.
     group: AtomicI64,
     /// The position up to which the group has handled all events, as last read. -1 until the first
     /// read.
     ack_floor: AtomicI64,
     /// The group name, or `None` for a private group, which is removed with this subscription.
-    pub(super) name: Option<String>,
-    pub(super) kind: Option<String>,
+    pub name: Option<String>,
+    pub kind: Option<String>,
     attempts_max: u32,
     // Never held while a handler is called.
     claims: Mutex<Claims>,
@@ -39,7 +39,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Starts a subscription. The relay's timer runs on `runtime`.
-    pub(super) fn start(
+    pub fn start(
         id: SubscriptionId,
         (group, ack_floor): (i64, Option<i64>),
         request: &SubscribeRequest,
@@ -68,40 +68,40 @@ impl Member {
         member
     }
 
-    pub(super) fn group(&self) -> i64 {
+    pub fn group(&self) -> i64 {
         self.group.load(Ordering::Acquire)
     }
 
     /// Whether the group is private to this subscription.
-    pub(super) fn is_own(&self) -> bool {
+    pub fn is_own(&self) -> bool {
         self.name.is_none()
     }
 
-    pub(super) fn set_group(&self, group: i64) {
+    pub fn set_group(&self, group: i64) {
         self.group.store(group, Ordering::Release);
     }
 
     /// The position from which the group resumes if it has to be recreated.
-    pub(super) fn ack_floor(&self) -> Option<i64> {
+    pub fn ack_floor(&self) -> Option<i64> {
         Some(self.ack_floor.load(Ordering::Acquire)).filter(|ack_floor| *ack_floor >= 0)
     }
 
-    pub(super) fn set_ack_floor(&self, ack_floor: i64) {
+    pub fn set_ack_floor(&self, ack_floor: i64) {
         self.ack_floor.store(ack_floor, Ordering::Release);
     }
 
-    pub(super) fn claims(&self) -> MutexGuard<'_, Claims> {
+    pub fn claims(&self) -> MutexGuard<'_, Claims> {
         lock(&self.claims)
     }
 
     /// Takes the reports to store.
-    pub(super) fn with_reports(self: Arc<Self>) -> (Arc<Self>, Vec<Report>) {
+    pub fn with_reports(self: Arc<Self>) -> (Arc<Self>, Vec<Report>) {
         let reports = self.claims().reports();
         (self, reports)
     }
 
     /// Passes claimed events to the relay.
-    pub(super) fn dispatch(&self, batches: Vec<StreamBatch>) {
+    pub fn dispatch(&self, batches: Vec<StreamBatch>) {
         let relay = lock(&self.relay).clone();
         for batch in batches {
             self.claims().add(&batch);
@@ -122,7 +122,7 @@ impl Member {
 
     /// Stops the relay. `ended` is called once no handler is running and all results can be
     /// reported.
-    pub(super) fn end(self: &Arc<Self>, ended: impl FnOnce() + Send + 'static) {
+    pub fn end(self: &Arc<Self>, ended: impl FnOnce() + Send + 'static) {
         let Some(relay) = lock(&self.relay).take() else { return ended() };
         let member = self.clone();
         relay.stop(move |_| {

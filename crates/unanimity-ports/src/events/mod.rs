@@ -24,18 +24,17 @@
 //! 6. **Never block**: methods return immediately, and respond exactly once through their
 //!    [`Reply`], from any thread.
 
-mod check;
-mod claims;
-pub mod in_process;
-pub mod journal;
-mod member;
-#[cfg(feature = "nats")]
-pub mod nats;
-pub mod on_demand;
-pub mod postgres;
+#[doc(hidden)]
+pub mod check;
+#[doc(hidden)]
+pub mod claims;
+#[doc(hidden)]
+pub mod member;
 pub mod relay;
-mod request;
-mod trace;
+#[doc(hidden)]
+pub mod request;
+#[doc(hidden)]
+pub mod trace;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -20,23 +20,23 @@ use super::{
 const PUBLISHES_MAX: usize = 65_536;
 
 /// Selects the fields of [`Unclaimed`] for groups of several types, in both dialects.
-pub(super) const UNCLAIMED: &str = "SELECT g.name, l.kind, min(l.head) FROM bus_groups g \
+pub const UNCLAIMED: &str = "SELECT g.name, l.kind, min(l.head) FROM bus_groups g \
      CROSS JOIN bus_lines l WHERE l.group_id = g.group_id AND l.owner IS NULL \
      AND (SELECT count(*) FROM bus_wishes w WHERE w.group_id = g.group_id) > 1 GROUP BY 1, 2";
 
-pub(super) struct Publish {
-    pub(super) event: BusEvent,
-    pub(super) reply: BusReply<()>,
-    pub(super) queued_at: Instant,
+pub struct Publish {
+    pub event: BusEvent,
+    pub reply: BusReply<()>,
+    pub queued_at: Instant,
 }
 
-pub(super) struct PendingRequest {
-    pub(super) request: Request,
-    pub(super) queued_at: Instant,
+pub struct PendingRequest {
+    pub request: Request,
+    pub queued_at: Instant,
 }
 
 /// Any request other than a publish.
-pub(super) enum Request {
+pub enum Request {
     Subscribe(SubscribeRequest, BusReply<SubscriptionId>),
     /// Removes a member whose handlers have all responded.
     Leave(Arc<Member>, BusReply<bool>),
@@ -50,7 +50,7 @@ pub(super) enum Request {
 }
 
 impl Request {
-    pub(super) fn fail(self, error: EventBusError) {
+    pub fn fail(self, error: EventBusError) {
         match self {
             Self::Subscribe(_, reply) => reply.send(Err(error)),
             Self::Leave(_, reply) | Self::Redrive { reply, .. } => reply.send(Err(error)),
@@ -61,7 +61,7 @@ impl Request {
 }
 
 /// The store's response to a [`Request`].
-pub(super) enum RequestResult {
+pub enum RequestResult {
     /// The group's id, and the position up to which it has handled all events, if that was read.
     Joined(i64, Option<i64>),
     Left,
@@ -72,20 +72,20 @@ pub(super) enum RequestResult {
 
 /// The queued work and the members of a bus.
 #[derive(Default)]
-pub(super) struct Backlog {
-    pub(super) publishes: VecDeque<Publish>,
-    pub(super) requests: VecDeque<PendingRequest>,
-    pub(super) members: HashMap<SubscriptionId, Arc<Member>>,
+pub struct Backlog {
+    pub publishes: VecDeque<Publish>,
+    pub requests: VecDeque<PendingRequest>,
+    pub members: HashMap<SubscriptionId, Arc<Member>>,
     last_id: u64,
     /// Whether a member has results to report, or there may be lines to claim.
-    pub(super) is_woken: bool,
-    pub(super) is_closed: bool,
+    pub is_woken: bool,
+    pub is_closed: bool,
     /// Whether even leave requests are rejected.
-    pub(super) is_finished: bool,
+    pub is_finished: bool,
 }
 
 /// A [`Backlog`], and the means to wake whatever works on it.
-pub(super) trait BusQueue: Send + Sync + 'static {
+pub trait BusQueue: Send + Sync + 'static {
     /// What queued events wait for, as shown in messages.
     const WAITING: &str;
 
@@ -194,76 +194,82 @@ pub(super) trait BusQueue: Send + Sync + 'static {
 }
 
 /// A bus that keeps its events in a database.
-pub struct DurableBus<Q> {
-    pub(super) queue: Arc<Q>,
-    /// Closes the bus. It blocks, and may be called repeatedly.
-    pub(super) end: Arc<dyn Fn() + Send + Sync>,
+pub trait DurableBus: Send + Sync {
+    type Queue: BusQueue;
+
+    fn queue(&self) -> &Arc<Self::Queue>;
+
+    fn ending(&self) -> &Ending;
 }
 
-impl<Q: BusQueue> EventBus for DurableBus<Q> {
+/// Closes a bus, at the latest when it is dropped. The function blocks, and may be called
+/// repeatedly.
+pub struct Ending(pub Arc<dyn Fn() + Send + Sync>);
+
+impl<B: DurableBus> EventBus for B {
     fn is_durable(&self) -> bool {
         true
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        if let Err(refusal) = check_event(self.queue.label(), &event) {
+        if let Err(refusal) = check_event(self.queue().label(), &event) {
             return reply.send(Err(refusal));
         }
-        let mut backlog = self.queue.backlog();
+        let mut backlog = self.queue().backlog();
         let refusal = if backlog.is_closed {
             EventBusError::Closed
         } else if backlog.publishes.len() >= PUBLISHES_MAX {
             let reason = format!(
                 "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
                  are acknowledged",
-                Q::WAITING
+                B::Queue::WAITING
             );
-            EventBusError::Refused { bus: self.queue.label().to_owned(), reason }
+            EventBusError::Refused { bus: self.queue().label().to_owned(), reason }
         } else {
             backlog.publishes.push_back(Publish { event, reply, queued_at: Instant::now() });
             drop(backlog);
-            return self.queue.notify_publish();
+            return self.queue().notify_publish();
         };
         drop(backlog);
         reply.send(Err(refusal));
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        match check_subscription(self.queue.label(), &request) {
-            Ok(()) => self.queue.request(Request::Subscribe(request, reply)),
+        match check_subscription(self.queue().label(), &request) {
+            Ok(()) => self.queue().request(Request::Subscribe(request, reply)),
             Err(refusal) => reply.send(Err(refusal)),
         }
     }
 
     fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        let member = self.queue.backlog().members.get(&id).cloned();
+        let member = self.queue().backlog().members.get(&id).cloned();
         match member {
-            Some(member) => self.queue.leave(&member, reply),
+            Some(member) => self.queue().leave(&member, reply),
             None => reply.send(Ok(false)),
         }
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        self.queue.request(Request::Parked(limit, reply));
+        self.queue().request(Request::Parked(limit, reply));
     }
 
     fn unclaimed(&self, reply: BusReply<Vec<Unclaimed>>) {
-        self.queue.request(Request::Unclaimed(reply));
+        self.queue().request(Request::Unclaimed(reply));
     }
 
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
-        self.queue.request(Request::Redrive { event_id, group, reply });
+        self.queue().request(Request::Redrive { event_id, group, reply });
     }
 
     fn close(&self) {
-        (self.end)();
+        (self.ending().0)();
     }
 }
 
-impl<Q> Drop for DurableBus<Q> {
+impl Drop for Ending {
     /// Does not block a runtime thread, because the handlers that closing waits for may need it.
     fn drop(&mut self) {
-        let end = Arc::clone(&self.end);
+        let end = Arc::clone(&self.0);
         if Handle::try_current().is_err() {
             return end();
         }

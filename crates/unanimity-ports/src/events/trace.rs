@@ -8,7 +8,7 @@ use crate::model::value::Value;
 const TYPE_KEY: &str = "type";
 
 /// A body as it was published.
-pub(super) fn without_trace(body: &Value) -> Value {
+pub fn without_trace(body: &Value) -> Value {
     let Value::Map(entries) = body else { return body.clone() };
     Value::Map(entries.iter().filter(|(key, _)| key != EVENT_TRACE_KEY).cloned().collect())
 }
@@ -17,7 +17,7 @@ pub(super) fn without_trace(body: &Value) -> Value {
 ///
 /// Earlier releases insert rows by position, so the tables cannot get another column. The trace is
 /// therefore a first value of the key "type", which the type replaces when they build the dict.
-pub(super) fn to_column(body: &Value) -> String {
+pub fn to_column(body: &Value) -> String {
     let Some(trace) = body.get(EVENT_TRACE_KEY) else { return body.to_json() };
     let mut stored = without_trace(body);
     if let Value::Map(entries) = &mut stored
@@ -30,7 +30,7 @@ pub(super) fn to_column(body: &Value) -> String {
 
 /// The inverse of [`to_column`]. A body that this version cannot parse is delivered as a string.
 /// Its handler then rejects it, and it is parked.
-pub(super) fn from_column(text: &str) -> Value {
+pub fn from_column(text: &str) -> Value {
     let mut body = Value::from_json(text).unwrap_or_else(|_| text.into());
     if let Value::Map(entries) = &mut body
         && let Some(at) =

@@ -31,7 +31,7 @@ pub fn begins_change(record: &Record) -> bool {
 }
 
 /// The identities of the stores in a begin record.
-pub(super) fn identities_in(record: &Record) -> Vec<Option<Timestamp>> {
+pub fn identities_in(record: &Record) -> Vec<Option<Timestamp>> {
     if let Record::Begin { stores, .. } = record { stores.clone() } else { Vec::new() }
 }
 

@@ -39,19 +39,19 @@ impl Default for Meter {
 
 impl Meter {
     /// Records the size of a group commit.
-    pub(super) fn wrote(&self, records: usize) {
+    pub fn wrote(&self, records: usize) {
         if records > 0 {
             self.batches.add(records as u64);
         }
     }
 
     /// Records the duration of a sync.
-    pub(super) fn synced(&self, took: Duration) {
+    pub fn synced(&self, took: Duration) {
         self.syncs.add_duration(took);
     }
 
     /// Sets the number of records not yet applied to the tables.
-    pub(super) fn set_backlog(&self, records: usize) {
+    pub fn set_backlog(&self, records: usize) {
         self.backlog.store(records as u64, Ordering::Relaxed);
     }
 

@@ -30,27 +30,30 @@
 pub mod changes;
 mod meter;
 pub mod moving;
-pub mod postgres;
-mod progress;
-mod queue;
+mod options;
+#[doc(hidden)]
+pub mod progress;
+#[doc(hidden)]
+pub mod queue;
 pub mod removal;
-pub mod replicated;
-mod results;
-mod row;
-mod rules;
-mod run_list;
+#[doc(hidden)]
+pub mod results;
+#[doc(hidden)]
+pub mod row;
+#[doc(hidden)]
+pub mod rules;
+#[doc(hidden)]
+pub mod run_list;
 pub mod runs;
 pub mod search;
-mod sleep;
-pub mod sqlite;
+#[doc(hidden)]
+pub mod sleep;
 pub mod streams;
-#[cfg(test)]
-mod test_kit;
-mod texts;
+#[doc(hidden)]
+pub mod texts;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,12 +61,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub use self::meter::{Meter, MeterReading};
-pub use self::postgres::{ConnectionPool, PostgresJournal, PostgresJournalOptions};
-pub use self::replicated::ReplicatedJournal;
-pub use self::sqlite::{JournalOptions, SqliteJournal};
+pub use self::options::{ConnectionPool, JournalOptions};
 pub use self::texts::Texts;
 use crate::base::reply::{LOST, Lost, Reply};
-use crate::db::postgres::ConsensusLog;
+use crate::db::DbError;
+use crate::db::decision_table::DecisionTable;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY};
 use crate::model::outcome::{Decision, TransactionState};
@@ -73,7 +75,8 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::workflow::run::Message;
-use crate::protocol::fold;
+#[doc(hidden)]
+pub use crate::protocol::fold;
 pub use crate::protocol::startup::OwnerState;
 pub use crate::protocol::stored::StoredCoordination;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
@@ -87,7 +90,7 @@ pub const REQUEST_BYTES_MAX: usize = 400 << 20;
 
 /// Returns how many of these records fit in a write limited to `bytes_max` bytes of requests.
 /// Always at least one.
-fn count_fitting<'a>(appends: impl Iterator<Item = &'a Append>, bytes_max: usize) -> usize {
+pub fn count_fitting<'a>(appends: impl Iterator<Item = &'a Append>, bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fitting = appends.take_while(|append| {
         bytes += append.record.json_size_bound();
@@ -132,7 +135,8 @@ impl Append {
 
     /// Whether a stored record is the result of this append. The journal numbers messages, so their
     /// numbers are ignored.
-    fn is_stored_as(&self, at: Timestamp, record: &Record) -> bool {
+    #[doc(hidden)]
+    pub fn is_stored_as(&self, at: Timestamp, record: &Record) -> bool {
         self.at == at
             && match (&self.record, record) {
                 (Record::Message { message, .. }, Record::Message { message: stored, .. }) => {
@@ -144,14 +148,16 @@ impl Append {
 
     /// Whether this is a request that takes effect once it is written. Recovery aborts a two-phase
     /// commit instead.
-    fn runs_if_written(&self) -> bool {
+    #[doc(hidden)]
+    pub fn runs_if_written(&self) -> bool {
         self.is_request()
             && !matches!(&self.record, Record::Begin { request, .. }
                 if request.kind == CoordinationType::TwoPhaseCommit)
     }
 
     /// Whether it is a caller's new request, which fails if the journal stays unavailable.
-    fn is_request(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_request(&self) -> bool {
         match self.record {
             Record::Begin { .. } => true,
             Record::Message { .. } => self.durability == Durability::Forced,
@@ -282,17 +288,20 @@ pub struct HistoryFilter {
 
 impl HistoryFilter {
     /// Whether neither the caller nor the search needs arguments and results.
-    fn omits_values(&self) -> bool {
+    #[doc(hidden)]
+    pub fn omits_values(&self) -> bool {
         self.outline && self.texts.is_none()
     }
 
     /// Whether sleeping runs are excluded.
-    fn excludes_sleeping(&self) -> bool {
+    #[doc(hidden)]
+    pub fn excludes_sleeping(&self) -> bool {
         self.open && !self.asleep
     }
 
     /// Whether the coordination passes the filter, ignoring the limit.
-    fn matches(&self, stored: &StoredCoordination) -> bool {
+    #[doc(hidden)]
+    pub fn matches(&self, stored: &StoredCoordination) -> bool {
         let request = &stored.request;
         (self.states.is_empty() || self.states.contains(&stored.state))
             && !request.is_dispatcher()
@@ -310,7 +319,8 @@ impl HistoryFilter {
     }
 
     /// Strips the fields that the filter does not ask for.
-    fn listed(&self, found: StoredCoordination) -> StoredCoordination {
+    #[doc(hidden)]
+    pub fn listed(&self, found: StoredCoordination) -> StoredCoordination {
         if !self.outline {
             return found;
         }
@@ -433,16 +443,30 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    pub(crate) fn open(path: &str, reason: impl ToString) -> Self {
+    #[doc(hidden)]
+    pub fn open(path: &str, reason: impl ToString) -> Self {
         Self::Open { path: path.to_owned(), reason: reason.to_string() }
     }
 
-    pub(crate) fn unavailable(path: &str, reason: impl ToString) -> Self {
+    #[doc(hidden)]
+    pub fn unavailable(path: &str, reason: impl ToString) -> Self {
         Self::Unavailable { path: path.to_owned(), reason: reason.to_string() }
     }
 
-    fn no_thread(path: &str, error: &std::io::Error) -> Self {
+    #[doc(hidden)]
+    pub fn no_thread(path: &str, error: &std::io::Error) -> Self {
         Self::open(path, format!("{error}; this process must be able to start threads"))
+    }
+}
+
+impl From<DbError> for JournalError {
+    fn from(error: DbError) -> Self {
+        match error {
+            DbError::Open { path, reason } => Self::Open { path, reason },
+            DbError::Foreign { path, reason } => Self::Foreign { path, reason },
+            DbError::Damaged { path, reason } => Self::Damaged { path, reason },
+            DbError::NewerSchema { path, found, known } => Self::NewerSchema { path, found, known },
+        }
     }
 }
 
@@ -454,35 +478,6 @@ impl<T> Lost for Result<T, JournalError> {
 
 /// The callback that receives the result of a request.
 pub type JournalReply<T> = Reply<Result<T, JournalError>>;
-
-/// Opens the journal at `location`: a file, `memory:`, or a PostgreSQL URL. A missing journal is
-/// created, except in a database when `must_exist` is set. Blocks.
-pub fn open(
-    location: impl AsRef<OsStr>,
-    options: JournalOptions,
-    must_exist: bool,
-) -> Result<Arc<dyn Journal>, JournalError> {
-    let location = location.as_ref();
-    if let Some(location) = location.to_str().filter(|text| postgres::is_postgres(text)) {
-        let options = PostgresJournalOptions { must_exist, ..(&options).into() };
-        return Ok(Arc::new(PostgresJournal::open(location, options)?));
-    }
-    Ok(Arc::new(SqliteJournal::open(location, options)?))
-}
-
-/// Opens an existing journal without writing to it, which works even on a full disk. Blocks.
-pub fn open_read_only(
-    location: impl AsRef<OsStr>,
-    options: &JournalOptions,
-) -> Result<Arc<dyn Journal>, JournalError> {
-    let location = location.as_ref();
-    if let Some(location) = location.to_str().filter(|text| postgres::is_postgres(text)) {
-        let options =
-            PostgresJournalOptions { must_exist: true, is_read_only: true, ..options.into() };
-        return Ok(Arc::new(PostgresJournal::open(location, options)?));
-    }
-    Ok(Arc::new(sqlite::read_only::ReadOnlyJournal::open(location, options)?))
-}
 
 /// Which of the finished coordinations may be removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -503,13 +498,15 @@ pub enum Removable {
 
 impl Removable {
     /// Whether this only asks to overwrite the traces of records that are already gone.
-    fn is_purge(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_purge(&self) -> bool {
         matches!(self, Self::WithIds(ids) if ids.is_empty())
     }
 
     /// The SQL condition on rows of `coordination_transactions`. Must agree with
     /// [`removal::needs_clearing`].
-    fn condition(&self) -> Cow<'static, str> {
+    #[doc(hidden)]
+    pub fn condition(&self) -> Cow<'static, str> {
         match self {
             Self::All => "true".into(),
             Self::WithoutSteps => format!(
@@ -638,7 +635,7 @@ pub trait Journal: Send + Sync {
     fn is_alone(&self) -> bool;
 
     /// The table for copies of a consensus service's decisions, if the journal has one.
-    fn consensus_log(&self, _runtime: &Handle) -> Option<Arc<ConsensusLog>> {
+    fn consensus_log(&self, _runtime: &Handle) -> Option<Arc<dyn DecisionTable>> {
         None
     }
 

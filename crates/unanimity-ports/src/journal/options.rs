@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::db::segments::SegmentSizes;
 use crate::db::sqlite::OpenOptions;
-use crate::journal::postgres::ConnectionPool;
 
 /// Settings of one journal.
 #[derive(Clone, Debug)]
@@ -83,8 +82,42 @@ impl Default for JournalOptions {
 }
 
 impl JournalOptions {
-    pub(crate) fn open_options(&self) -> OpenOptions {
+    #[doc(hidden)]
+    pub fn open_options(&self) -> OpenOptions {
         let Self { busy_timeout, check_bytes_max, .. } = *self;
         OpenOptions { busy_timeout, pages_max: None, check_bytes_max }
+    }
+}
+
+/// The connection limits of a database journal. The writer and the heartbeat use one connection
+/// each. The others serve queries, and are opened on demand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionPool {
+    /// The number of connections kept open when idle. Never fewer than two. Default 2.
+    pub least: usize,
+    /// The maximum number of connections. Never fewer than three. Default 3.
+    pub most: usize,
+    /// The idle timeout for connections beyond `least`. Default 2 s, which is longer than the gap
+    /// between one reader's queries.
+    pub idle_max: Duration,
+}
+
+impl Default for ConnectionPool {
+    fn default() -> Self {
+        Self { least: 2, most: 3, idle_max: Duration::from_secs(2) }
+    }
+}
+
+impl ConnectionPool {
+    const FOR_WRITER_AND_HEARTBEAT: usize = 2;
+
+    /// The maximum number of connections for queries.
+    pub fn for_queries(&self) -> usize {
+        self.most.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).max(1)
+    }
+
+    /// The number of connections for queries that stay open when idle.
+    pub fn kept_for_queries(&self) -> usize {
+        self.least.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).min(self.for_queries())
     }
 }

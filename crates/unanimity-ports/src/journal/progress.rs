@@ -9,28 +9,24 @@ use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
 
 /// The error message of a coordination, if it has one.
-pub(super) fn error_message(stored: &StoredCoordination) -> Option<&str> {
+pub fn error_message(stored: &StoredCoordination) -> Option<&str> {
     let outcome = stored.outcome.as_ref().and_then(|outcome| outcome.message.as_deref());
     outcome.or(stored.reason.as_ref().map(|reason| reason.message.as_str()))
 }
 
 /// The progress of an operation.
 #[derive(Default, PartialEq)]
-pub(super) struct Progress<'a> {
-    pub(super) state: &'static str,
-    pub(super) error_message: Option<&'a str>,
-    pub(super) executed_at: Option<Timestamp>,
-    pub(super) completed_at: Option<Timestamp>,
-    pub(super) retry_count: u32,
+pub struct Progress<'a> {
+    pub state: &'static str,
+    pub error_message: Option<&'a str>,
+    pub executed_at: Option<Timestamp>,
+    pub completed_at: Option<Timestamp>,
+    pub retry_count: u32,
 }
 
 impl<'a> Progress<'a> {
     /// The progress of the operation at `sequence` in the request.
-    pub(super) fn at(
-        stored: &'a StoredCoordination,
-        sequence: usize,
-        operation: &Operation,
-    ) -> Self {
+    pub fn at(stored: &'a StoredCoordination, sequence: usize, operation: &Operation) -> Self {
         match stored.steps.get(sequence) {
             Some(step) => Self::of_step(step),
             None => Self::of(stored, operation),

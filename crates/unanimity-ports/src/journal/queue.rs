@@ -14,26 +14,26 @@ use crate::db::segments::PreparedSegment;
 
 /// A record that is being written, possibly over several attempts.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
-pub(crate) struct Pending {
-    pub(super) append: Append,
+pub struct Pending {
+    pub append: Append,
     /// Whether the caller has received the response.
-    pub(super) has_response: bool,
+    pub has_response: bool,
     /// Whether the record was rejected, and must not be written.
-    pub(super) is_rejected: bool,
+    pub is_rejected: bool,
     /// Whether an earlier attempt failed. That attempt may still have written the record.
-    pub(super) is_retry: bool,
+    pub is_retry: bool,
     /// Whether a failed attempt has reached the PostgreSQL server, which may have committed it.
-    pub(super) is_unconfirmed: bool,
+    pub is_unconfirmed: bool,
     /// Whether it continues the chain of the previous record.
-    pub(super) is_chained: bool,
+    pub is_chained: bool,
     /// The file journal's count of log writes when it added the record to the next one.
-    pub(super) writes_before: Option<u64>,
+    pub writes_before: Option<u64>,
     /// For a large record, a prepared log segment that already contains it.
-    pub(super) segment: Option<PreparedSegment>,
+    pub segment: Option<PreparedSegment>,
 }
 
 impl Pending {
-    pub(super) fn new(append: Append) -> Self {
+    pub fn new(append: Append) -> Self {
         Self {
             append,
             has_response: false,
@@ -46,23 +46,30 @@ impl Pending {
         }
     }
 
-    pub(super) fn is_awaited(&self) -> bool {
+    pub fn is_awaited(&self) -> bool {
         !self.has_response && self.append.durability != Durability::Lazy
     }
 }
 
 /// A query, or any other work that is not an append. Each journal defines its own kinds.
-pub(crate) trait Request {
+pub trait Request {
     /// Fails the request with `error`.
     fn fail(self, error: JournalError);
 }
 
+/// A request that receives an adapter's writer, or the error that explains why there is none.
+impl<W> Request for Box<dyn FnOnce(Result<&mut W, JournalError>) + Send> {
+    fn fail(self, error: JournalError) {
+        self(Err(error));
+    }
+}
+
 /// The work that the writer takes in one batch.
-pub(crate) struct Work<R> {
-    pub(super) batch: Vec<Pending>,
-    pub(super) requests: Vec<R>,
+pub struct Work<R> {
+    pub batch: Vec<Pending>,
+    pub requests: Vec<R>,
     /// Whether the queue is closed and empty.
-    pub(super) is_last: bool,
+    pub is_last: bool,
 }
 
 impl<R> Default for Work<R> {
@@ -73,7 +80,7 @@ impl<R> Default for Work<R> {
 
 impl<R: Request> Work<R> {
     /// Fails all work that callers are waiting for.
-    pub(super) fn fail(self, listener: &Listener, error: &JournalError) {
+    pub fn fail(self, listener: &Listener, error: &JournalError) {
         listener.fail(self.batch.into_iter().map(|pending| pending.append), error);
         for request in self.requests {
             request.fail(error.clone());
@@ -82,18 +89,18 @@ impl<R: Request> Work<R> {
 }
 
 /// The contents of a queue.
-pub(crate) struct QueuedWork<R> {
-    pub(super) appends: VecDeque<Pending>,
+pub struct QueuedWork<R> {
+    pub appends: VecDeque<Pending>,
     /// The number of queued appends that trigger a commit.
-    pub(super) urgent: usize,
+    pub urgent: usize,
     /// When the oldest append was queued.
-    pub(super) oldest: Option<Instant>,
+    pub oldest: Option<Instant>,
     queued_count: u64,
     taken_count: u64,
     /// Each request, with the number of records queued before it.
-    pub(super) requests: VecDeque<(u64, R)>,
+    pub requests: VecDeque<(u64, R)>,
     /// If set, the queue is closed, and new work fails with this error.
-    pub(super) shut: Option<JournalError>,
+    pub shut: Option<JournalError>,
 }
 
 impl<R> Default for QueuedWork<R> {
@@ -112,7 +119,7 @@ impl<R> Default for QueuedWork<R> {
 
 impl<R> QueuedWork<R> {
     /// Queues the records and leaves `batch` empty, keeping its capacity.
-    pub(super) fn push(&mut self, batch: &mut Vec<Append>) {
+    pub fn push(&mut self, batch: &mut Vec<Append>) {
         if self.oldest.is_none() && !batch.is_empty() {
             self.oldest = Some(Instant::now());
         }
@@ -122,7 +129,7 @@ impl<R> QueuedWork<R> {
     }
 
     /// Like [`Self::push`]. The records at the positions in `chained` continue a chain.
-    pub(super) fn push_chains(&mut self, batch: &mut Vec<Append>, chained: &[usize]) {
+    pub fn push_chains(&mut self, batch: &mut Vec<Append>, chained: &[usize]) {
         let first = self.appends.len();
         self.push(batch);
         for position in chained {
@@ -131,7 +138,7 @@ impl<R> QueuedWork<R> {
     }
 
     /// Queues a record that a caller is waiting for.
-    pub(super) fn push_awaited(&mut self, pending: Pending) {
+    pub fn push_awaited(&mut self, pending: Pending) {
         self.oldest.get_or_insert_with(Instant::now);
         self.push_pending(pending);
     }
@@ -142,22 +149,22 @@ impl<R> QueuedWork<R> {
         self.appends.push_back(pending);
     }
 
-    pub(super) fn push_request(&mut self, request: R) {
+    pub fn push_request(&mut self, request: R) {
         self.requests.push_back((self.queued_count, request));
     }
 
     /// Whether a commit should start now.
-    pub(super) fn is_ready(&self, batch_max: usize) -> bool {
+    pub fn is_ready(&self, batch_max: usize) -> bool {
         self.urgent > 0 || self.appends.len() >= batch_max
     }
 
     /// Whether the queue is open and has no requests.
-    pub(super) fn has_only_records(&self) -> bool {
+    pub fn has_only_records(&self) -> bool {
         self.requests.is_empty() && self.shut.is_none()
     }
 
     /// Takes up to `batch_max` records, and the rest of the last one's chain.
-    pub(super) fn take_appends(&mut self, batch_max: usize) -> Vec<Pending> {
+    pub fn take_appends(&mut self, batch_max: usize) -> Vec<Pending> {
         // Keep the queue's capacity, because callers will refill it.
         let count = self.appends.len().min(batch_max);
         let count = count + self.appends.range(count..).take_while(|it| it.is_chained).count();
@@ -172,7 +179,7 @@ impl<R> QueuedWork<R> {
 
     /// Takes up to `batch_max` records, and the requests whose preceding records have all been
     /// taken.
-    pub(super) fn take(&mut self, batch_max: usize) -> Work<R> {
+    pub fn take(&mut self, batch_max: usize) -> Work<R> {
         let batch = self.take_appends(batch_max);
         let ready = self.requests.iter().take_while(|(before, _)| *before <= self.taken_count);
         let ready = ready.count();
@@ -184,22 +191,22 @@ impl<R> QueuedWork<R> {
 
 /// The journal's listener. Until one is attached, notifications are dropped.
 #[derive(Clone, Default)]
-pub(crate) struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
+pub struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
 
 impl Listener {
     /// Sets the listener. The port allows only one call, so a second listener is ignored.
-    pub(super) fn attach(&self, sink: Arc<dyn AnswerSink>) {
+    pub fn attach(&self, sink: Arc<dyn AnswerSink>) {
         let _ = self.0.set(sink);
     }
 
-    pub(super) fn answer(&self, answers: Vec<(u64, Answer)>) {
+    pub fn answer(&self, answers: Vec<(u64, Answer)>) {
         if !answers.is_empty() {
             self.answered(answers);
         }
     }
 
     /// Fails the records that callers are waiting for.
-    pub(super) fn fail(&self, appends: impl IntoIterator<Item = Append>, error: &JournalError) {
+    pub fn fail(&self, appends: impl IntoIterator<Item = Append>, error: &JournalError) {
         let awaited = appends.into_iter().filter(|append| append.durability != Durability::Lazy);
         self.answer(awaited.map(|a| (a.token, Answer::Failed(error.clone()))).collect());
     }

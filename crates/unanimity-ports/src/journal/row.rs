@@ -7,10 +7,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{StoredCoordination, results};
+use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
@@ -23,22 +23,19 @@ use crate::model::workflow::run::RunSummary;
 
 /// A request in its stored form: JSON, with the binary data of its arrays stored separately.
 #[derive(Default)]
-pub(super) struct RequestColumns {
-    pub(super) operations: String,
-    pub(super) metadata: String,
+pub struct RequestColumns {
+    pub operations: String,
+    pub metadata: String,
     /// The operations, encoded individually for their own rows. Those do not repeat the large
     /// arguments of a run.
-    pub(super) bodies: Vec<String>,
+    pub bodies: Vec<String>,
     /// `None` if the JSON contains everything.
-    pub(super) bytes: Option<Vec<u8>>,
+    pub bytes: Option<Vec<u8>>,
 }
 
 impl RequestColumns {
     /// `detaches_bytes` says whether the table has a column for binary data.
-    pub(super) fn of(
-        request: &CoordinationRequest,
-        detaches_bytes: bool,
-    ) -> serde_json::Result<Self> {
+    pub fn of(request: &CoordinationRequest, detaches_bytes: bool) -> serde_json::Result<Self> {
         let mut bytes = Vec::new();
         let mut encode = |value: &Value| {
             let json = serde_json::to_string(value)?;
@@ -65,7 +62,7 @@ struct StepsAndRun<Steps, Run> {
 }
 
 /// Encodes the column `steps_summary`. See [`results::leave_out`] for `place_of`.
-pub(super) fn steps_summary(
+pub fn steps_summary(
     stored: &StoredCoordination,
     place_of: impl Fn(usize) -> Option<i64>,
 ) -> serde_json::Result<String> {
@@ -79,38 +76,39 @@ fn decode_steps(text: &str) -> Result<(Vec<StepSummary>, Option<Box<RunSummary>>
     if !text.starts_with('{') {
         return Ok((json("steps_summary", text)?, None));
     }
-    let StepsAndRun { steps, run } = json("steps_summary", text)?;
+    let StepsAndRun { steps, run } =
+        serde_json::from_str(text).map_err(|error| invalid("steps_summary", &error))?;
     Ok((steps, run))
 }
 
 /// The raw column values, as returned by the database.
-pub(super) struct CoordinationRow<'a> {
-    pub(super) id: &'a str,
-    pub(super) kind: &'a str,
-    pub(super) stores: Vec<StoreName>,
-    pub(super) operations: &'a str,
-    pub(super) state: &'a str,
-    pub(super) timeout_us: i64,
-    pub(super) consistency: &'a str,
-    pub(super) metadata: &'a str,
+pub struct CoordinationRow<'a> {
+    pub id: &'a str,
+    pub kind: &'a str,
+    pub stores: Vec<StoreName>,
+    pub operations: &'a str,
+    pub state: &'a str,
+    pub timeout_us: i64,
+    pub consistency: &'a str,
+    pub metadata: &'a str,
     /// The binary data that the operations and the metadata refer to.
-    pub(super) bytes: Option<&'a [u8]>,
-    pub(super) created_at: Timestamp,
-    pub(super) updated_at: Timestamp,
-    pub(super) completed_at: Option<Timestamp>,
-    pub(super) owner: &'a str,
-    pub(super) epoch: u32,
-    pub(super) decision: Option<&'a str>,
-    pub(super) reason_code: Option<String>,
-    pub(super) reason_message: Option<String>,
-    pub(super) outcome: Option<&'a str>,
-    pub(super) stores_summary: &'a str,
-    pub(super) steps_summary: &'a str,
-    pub(super) locks: Vec<u64>,
+    pub bytes: Option<&'a [u8]>,
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+    pub completed_at: Option<Timestamp>,
+    pub owner: &'a str,
+    pub epoch: u32,
+    pub decision: Option<&'a str>,
+    pub reason_code: Option<String>,
+    pub reason_message: Option<String>,
+    pub outcome: Option<&'a str>,
+    pub stores_summary: &'a str,
+    pub steps_summary: &'a str,
+    pub locks: Vec<u64>,
 }
 
 impl CoordinationRow<'_> {
-    pub(super) fn decode(self) -> Result<StoredCoordination, String> {
+    pub fn decode(self) -> Result<StoredCoordination, String> {
         let id =
             CoordinationId::new(self.id).map_err(|error| invalid("coordination_id", &error))?;
         let bytes = self.bytes.unwrap_or_default();
@@ -161,12 +159,12 @@ impl CoordinationRow<'_> {
     }
 }
 
-pub(super) fn invalid(column: &str, error: &dyn Display) -> String {
+pub fn invalid(column: &str, error: &dyn Display) -> String {
     format!("{column}: {error}")
 }
 
-pub(super) fn json<T: DeserializeOwned>(column: &str, text: &str) -> Result<T, String> {
-    serde_json::from_str(text).map_err(|error| invalid(column, &error))
+pub fn json<T: Decode>(column: &str, text: &str) -> Result<T, String> {
+    T::decode(text).map_err(|error| invalid(column, &error))
 }
 
 fn parsed<T>(column: &str, name: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T, String> {

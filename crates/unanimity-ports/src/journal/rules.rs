@@ -12,7 +12,7 @@ use crate::protocol::workflow::{Admission, admit};
 
 /// Returns the response for a begin that must not be written, or `None` if it should be written.
 /// `stored` has its id, or else is its tombstone. `run_epoch` is the epoch of the calling run.
-pub(super) fn response_to_begin(
+pub fn response_to_begin(
     append: &Append,
     stored: Option<&StoredCoordination>,
     run_epoch: Option<u32>,
@@ -35,7 +35,7 @@ pub(super) fn response_to_begin(
 
 /// Like [`response_to_begin`], for all other records. `is_written` says whether the journal has
 /// this very record, `own` is this process, and `path` names the journal in errors.
-pub(super) fn response_if_skipped(
+pub fn response_if_skipped(
     stored: Option<&StoredCoordination>,
     (pending, is_written): (&Pending, bool),
     own: &InstanceId,

@@ -10,14 +10,14 @@ use crate::model::workflow::run::RunState;
 
 /// The value of a placeholder.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Argument<'a> {
+pub enum Argument<'a> {
     Text(&'a str),
     Time(Timestamp),
 }
 
 /// Builds the SELECTs of the columns `at` and `id`, and their arguments. `mark` starts a numbered
 /// placeholder.
-pub(super) fn selects(filter: &RunFilter, mark: char) -> (Vec<String>, Vec<Argument<'_>>) {
+pub fn selects(filter: &RunFilter, mark: char) -> (Vec<String>, Vec<Argument<'_>>) {
     // A label is usually the most selective condition, and SQLite keeps the order of a CROSS JOIN.
     let (tables, first) = match filter.labels.first() {
         Some(_) => ("workflow_labels l CROSS JOIN workflow_runs r WHERE r.run_id = l.run_id", "l"),
@@ -58,7 +58,7 @@ pub(super) fn selects(filter: &RunFilter, mark: char) -> (Vec<String>, Vec<Argum
 }
 
 /// Selects the workflows that have runs. It visits one entry of the index per workflow.
-pub(super) const WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
+pub const WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
          SELECT min(workflow) FROM workflow_runs UNION ALL \
          SELECT (SELECT min(r.workflow) FROM workflow_runs r WHERE r.workflow > names.workflow) \
          FROM names WHERE names.workflow IS NOT NULL) \
@@ -66,7 +66,7 @@ pub(super) const WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
 
 /// Selects the state, the owner, the number and the oldest start of one workflow's runs. `workflow`
 /// is an SQL expression. `None` if the query has no states.
-pub(super) fn counts(query: &CensusQuery, workflow: &str) -> Option<String> {
+pub fn counts(query: &CensusQuery, workflow: &str) -> Option<String> {
     use RunState::{Retrying, Running, Undoing, Waiting};
     const OWNER: &str =
         "(SELECT t.owner FROM coordination_transactions t WHERE t.coordination_id = c.run_id)";

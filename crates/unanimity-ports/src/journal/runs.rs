@@ -58,12 +58,12 @@ impl RunQuery {
 
     /// Whether the reader can rebuild the run's shared values, some of which are in its request.
     /// The reader of a stream asks for no messages, and needs no such values.
-    pub(super) fn needs_request(self) -> bool {
+    pub fn needs_request(self) -> bool {
         self.with_history && self.batches_from == 0 && self.messages_from != u64::MAX
     }
 
     /// Whether a record belongs to the result.
-    pub(super) fn wants(self, record: &Record) -> bool {
+    pub fn wants(self, record: &Record) -> bool {
         match record {
             Record::History { number, .. } => self.with_history && *number >= self.batches_from,
             Record::Message { number, .. } => *number >= self.messages_from,
@@ -95,12 +95,12 @@ pub struct RunFilter {
 
 impl RunFilter {
     /// Whether neither the caller nor the search needs arguments and results.
-    pub(super) fn omits_values(&self) -> bool {
+    pub fn omits_values(&self) -> bool {
         self.is_summary && self.texts.is_none()
     }
 
     /// Whether the run passes the filter, ignoring the limit and the strings.
-    pub(super) fn matches(&self, stored: &StoredCoordination) -> bool {
+    pub fn matches(&self, stored: &StoredCoordination) -> bool {
         let request = &stored.request;
         let has = |(name, value): &(String, String)| {
             request.labels().any(|label| label == (name.as_str(), value.as_str()))
@@ -126,7 +126,7 @@ impl RunFilter {
     }
 
     /// Sorts the runs, and keeps the first page.
-    pub(super) fn page(&self, mut runs: Vec<StoredCoordination>) -> Vec<StoredCoordination> {
+    pub fn page(&self, mut runs: Vec<StoredCoordination>) -> Vec<StoredCoordination> {
         runs.sort_unstable_by(|a, b| {
             (b.created_at, &b.request.id).cmp(&(a.created_at, &a.request.id))
         });
@@ -136,7 +136,7 @@ impl RunFilter {
 
     /// The filter that finds the candidates in a journal without an index of runs, whose runs are
     /// all from earlier releases. `None` if none of those can pass.
-    pub(super) fn without_index(&self) -> Option<HistoryFilter> {
+    pub fn without_index(&self) -> Option<HistoryFilter> {
         use RunState::{Parked, Retrying, Waiting};
         let is_new_state = |state: &RunState| matches!(state, Waiting | Retrying | Parked);
         if self.texts.is_some() || (!self.states.is_empty() && self.states.iter().all(is_new_state))
@@ -154,10 +154,7 @@ impl RunFilter {
     }
 
     /// Selects the first page from the candidates of [`Self::without_index`].
-    pub(super) fn select(
-        &self,
-        mut candidates: Vec<StoredCoordination>,
-    ) -> Vec<StoredCoordination> {
+    pub fn select(&self, mut candidates: Vec<StoredCoordination>) -> Vec<StoredCoordination> {
         candidates.retain(|stored| self.matches(stored));
         self.page(candidates)
     }
@@ -178,14 +175,14 @@ pub struct Census {
 
 impl Census {
     /// The filter that lists the queues.
-    pub(super) fn queue_filter() -> RunFilter {
+    pub fn queue_filter() -> RunFilter {
         let is_queue = |it: &StoreName| dispatcher::workflow_of(it) == Some(dispatcher::QUEUE);
         let workflow = dispatcher::stores().find(is_queue);
         RunFilter { workflow, limit: usize::MAX, ..RunFilter::default() }
     }
 
     /// Takes the loads from the result of [`Self::queue_filter`].
-    pub(super) fn add_queues(&mut self, queues: &[StoredCoordination]) {
+    pub fn add_queues(&mut self, queues: &[StoredCoordination]) {
         self.queues.extend(queues.iter().filter_map(|it| {
             Some((it.request.id.clone(), it.run.as_ref()?.status.load.as_deref()?.clone()))
         }));
@@ -269,7 +266,7 @@ pub trait Runs: Journal {
 
 /// Selects the workflows that have a run with a wake-up time up to `$1`. It visits one entry of the
 /// index per workflow.
-pub(super) const DUE_WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
+pub const DUE_WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
          SELECT min(workflow) FROM workflow_runs WHERE wake_at IS NOT NULL \
          UNION ALL SELECT (SELECT min(r.workflow) FROM workflow_runs r \
              WHERE r.wake_at IS NOT NULL AND r.workflow > names.workflow) \
@@ -279,7 +276,7 @@ pub(super) const DUE_WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
 
 /// Builds the result of a read. `records` must be in order within each kind. A record beyond the
 /// summary's counts is ignored, and so is a repeat.
-pub(super) fn log_of(
+pub fn log_of(
     stored: &StoredCoordination,
     query: RunQuery,
     records: impl IntoIterator<Item = Record>,
@@ -323,7 +320,7 @@ pub(super) fn log_of(
 }
 
 /// The kind and number under which a SQL journal stores a record in `workflow_records`.
-pub(super) fn key_of(record: &Record) -> Option<(&'static str, i64)> {
+pub fn key_of(record: &Record) -> Option<(&'static str, i64)> {
     match record {
         Record::History { number, .. } | Record::Message { number, .. } => {
             Some((record.kind(), i64::try_from(*number).unwrap_or(i64::MAX)))
@@ -333,18 +330,18 @@ pub(super) fn key_of(record: &Record) -> Option<(&'static str, i64)> {
 }
 
 /// Each kind in `workflow_records`, with the number below which its records are dropped.
-pub(super) fn first_keys(kept: Kept) -> [(&'static str, i64); 2] {
+pub fn first_keys(kept: Kept) -> [(&'static str, i64); 2] {
     [("history", kept.first_batch), ("message", kept.first_message)]
         .map(|(kind, number)| (kind, i64::try_from(number).unwrap_or(i64::MAX)))
 }
 
 /// Whether a run keeps the record with this kind and number.
-pub(super) fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
+pub fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
     first_keys(kept).iter().all(|first| first.0 != kind || first.1 <= number)
 }
 
 /// Gives a message the next number of its run's inbox.
-pub(super) fn number_message(stored: &StoredCoordination, record: &mut Record) {
+pub fn number_message(stored: &StoredCoordination, record: &mut Record) {
     if let Record::Message { number, .. } = record {
         *number = stored.run.as_ref().map_or(0, |run| run.messages);
     }

@@ -10,7 +10,7 @@ use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
 /// Rebuilds a coordination's begin record from its row.
-pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
+pub fn begin_record_of(stored: &StoredCoordination) -> Record {
     Record::begin(
         Arc::clone(&stored.request),
         stored.owner.clone(),
@@ -20,7 +20,7 @@ pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
 }
 
 /// The records from which a coordination is resumed.
-pub(super) fn records_to_resume(
+pub fn records_to_resume(
     stored: &StoredCoordination,
     records: impl FnOnce() -> Vec<(Timestamp, Record)>,
 ) -> Vec<(Timestamp, Record)> {

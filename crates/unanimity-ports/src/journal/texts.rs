@@ -14,7 +14,7 @@ use crate::model::words::is_word;
 
 /// The positions of the searched columns in a selected row, which are the same in SQLite and
 /// PostgreSQL: the id, the operations, the metadata, the reason, the outcome and the summaries.
-pub(super) const SEARCHED_COLUMNS: [usize; 7] = [0, 3, 7, 15, 16, 17, 18];
+pub const SEARCHED_COLUMNS: [usize; 7] = [0, 3, 7, 15, 16, 17, 18];
 
 /// A set of search strings. A coordination matches if it contains one of them as a complete word:
 /// as a value, in a key such as `facts/7.txt`, in a statement, in its id or in an error message.
@@ -51,20 +51,20 @@ impl Texts {
     }
 
     /// Whether any of the strings occurs in this JSON.
-    pub(super) fn match_json(&self, json: &str) -> bool {
+    pub fn match_json(&self, json: &str) -> bool {
         let mut matches = self.finder.find_overlapping_iter(json);
         matches.any(|it| it.pattern().as_usize() < self.fragments || is_word(json, it.range()))
     }
 
     /// Like [`Self::match_json`], for a column that may refer to the binary data of its row.
-    pub(super) fn match_with_bytes(&self, json: &str, bytes: Option<&[u8]>) -> bool {
+    pub fn match_with_bytes(&self, json: &str, bytes: Option<&[u8]>) -> bool {
         let attached = bytes.and_then(|bytes| detached::attach(json, bytes).ok());
         self.match_json(attached.as_deref().unwrap_or(json))
     }
 
     /// Whether any of the strings occurs in a coordination. A coordination that cannot be encoded
     /// counts as a match.
-    pub(super) fn match_stored(&self, stored: &StoredCoordination) -> bool {
+    pub fn match_stored(&self, stored: &StoredCoordination) -> bool {
         let request = RequestColumns::of(&stored.request, false);
         let results = (&stored.steps, &stored.stores, &stored.outcome, &stored.reason);
         let (Ok(request), Ok(results)) = (request, serde_json::to_string(&results)) else {

@@ -98,14 +98,14 @@ impl AcquireMany {
 }
 
 /// The indexes of the requests, in the order in which every manager waits for their locks.
-pub(super) fn lock_order(requests: &[LockRequest]) -> Vec<usize> {
+pub fn lock_order(requests: &[LockRequest]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..requests.len()).collect();
     order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
     order
 }
 
 /// Puts grants that are in lock order into the order of their requests.
-pub(super) fn in_request_order(order: &[usize], grants: Vec<Grant>) -> Vec<Grant> {
+pub fn in_request_order(order: &[usize], grants: Vec<Grant>) -> Vec<Grant> {
     if order.is_sorted() {
         return grants;
     }

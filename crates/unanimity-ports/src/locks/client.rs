@@ -170,7 +170,7 @@ fn execute<W: Wire>(wire: &W, effect: EffectOf<W>) {
 }
 
 /// Calls [`Wire::tick`] whenever it is due, until the manager is closed or dropped.
-pub(super) async fn run_timer<W: Wire>(wire: Weak<W>) {
+pub async fn run_timer<W: Wire>(wire: Weak<W>) {
     while let Some(wire) = wire.upgrade().filter(|wire| !wire.state().client.is_closed()) {
         let pause = wire.tick().map_or(SLEEP_MAX, |next| next.since(wire.now()).min(SLEEP_MAX));
         let wake = Arc::clone(&wire.driver().timer_wake);

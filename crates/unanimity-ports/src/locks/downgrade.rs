@@ -16,7 +16,7 @@ use crate::base::reply::Reply;
 use crate::protocol::claim::covers;
 
 /// Rejects a mode that is not weaker than the lock's current mode.
-pub(super) fn check(lock_id: &LockId, mode: LockMode) -> Result<(), LockError> {
+pub fn check(lock_id: &LockId, mode: LockMode) -> Result<(), LockError> {
     let Some((_, held, _)) = LockId::parse(lock_id.as_str()) else { return Ok(()) };
     if held != mode && covers(held, mode) {
         return Ok(());
@@ -29,7 +29,7 @@ pub(super) fn check(lock_id: &LockId, mode: LockMode) -> Result<(), LockError> {
 }
 
 /// Acquires the lock in the weaker mode, then releases `lock_id`.
-pub(super) fn acquire_then_release<W: Wire>(
+pub fn acquire_then_release<W: Wire>(
     (wire, manager): (&W, Arc<dyn SingleLocks>),
     (lock_id, requester): (&LockId, &RequesterId),
     mode: LockMode,

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-pub(super) use crate::base::tasks::Heartbeats;
+pub use crate::base::tasks::Heartbeats;
 
 /// A timer that fires this late indicates a process pause, not just a busy thread.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Explains a session expiry that was caused by a pause of this process, detected by a timer that
 /// fired long after `due`. Returns `None` if there was no such pause.
-pub(super) fn describe_pause(server: &str, due: Option<Instant>, now: Instant) -> Option<String> {
+pub fn describe_pause(server: &str, due: Option<Instant>, now: Instant) -> Option<String> {
     let late = now.saturating_duration_since(due?);
     let seconds = late.as_secs();
     (late >= PAUSE_THRESHOLD).then(|| {

@@ -40,19 +40,14 @@
 
 pub mod acquire_many;
 pub mod client;
-mod downgrade;
-mod heartbeat;
-pub mod host;
-pub mod local;
-#[cfg(test)]
-#[path = "../../tests/engine/support/orphan_contract.rs"]
-mod orphan_contract;
-mod pace;
-pub mod postgres;
-pub mod replicated;
-mod shutdown;
-#[cfg(feature = "zookeeper")]
-pub mod zookeeper;
+#[doc(hidden)]
+pub mod downgrade;
+#[doc(hidden)]
+pub mod heartbeat;
+#[doc(hidden)]
+pub mod pace;
+#[doc(hidden)]
+pub mod shutdown;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,19 +8,19 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Limits periodic work to a fraction of the time.
-pub(super) struct Pace {
+pub struct Pace {
     factor: u32,
     previous: Duration,
 }
 
 impl Pace {
     /// The pauses are `factor` times as long as the work.
-    pub(super) fn new(factor: u32) -> Self {
+    pub fn new(factor: u32) -> Self {
         Self { factor, previous: Duration::ZERO }
     }
 
     /// The pause after a pass. Only a duration that has occurred twice in a row is its cost.
-    pub(super) fn pause_after(&mut self, duration: Duration) -> Duration {
+    pub fn pause_after(&mut self, duration: Duration) -> Duration {
         let cost = std::mem::replace(&mut self.previous, duration).min(duration);
         cost.saturating_mul(self.factor).min(PAUSE_MAX)
     }

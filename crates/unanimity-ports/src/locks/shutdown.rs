@@ -35,13 +35,14 @@ impl ShutdownSignal {
 
 /// The manager's half. The [`ShutdownGuard`] is kept here until the shutdown starts, so the signal
 /// never fires early.
-pub(super) struct Shutdown {
+pub struct Shutdown {
     guard: Mutex<Option<ShutdownGuard>>,
     signal: ShutdownSignal,
 }
 
 impl Shutdown {
-    pub(super) fn new() -> Self {
+    #[doc(hidden)]
+    pub fn new() -> Self {
         let state = Arc::new(ShutdownState::default());
         Self {
             guard: Mutex::new(Some(ShutdownGuard(state.clone()))),
@@ -50,17 +51,18 @@ impl Shutdown {
     }
 
     /// Starts the shutdown. Only the first call returns a guard.
-    pub(super) fn begin(&self) -> Option<ShutdownGuard> {
+    pub fn begin(&self) -> Option<ShutdownGuard> {
         lock(&self.guard).take()
     }
 
-    pub(super) fn signal(&self) -> &ShutdownSignal {
+    #[doc(hidden)]
+    pub fn signal(&self) -> &ShutdownSignal {
         &self.signal
     }
 }
 
 /// A shutdown in progress. Dropping the guard completes it.
-pub(super) struct ShutdownGuard(Arc<ShutdownState>);
+pub struct ShutdownGuard(Arc<ShutdownState>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {

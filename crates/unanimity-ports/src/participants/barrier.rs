@@ -24,20 +24,37 @@ use crate::model::request::CoordinationType;
 use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::value::Value;
 
+/// PostgreSQL's table. It is here because `unanimity.barrier` also creates it, with its own driver.
+/// Rows are inserted in time order, so a small BRIN index is enough to find the old ones.
+pub const CREATE_IN_POSTGRES: &str = r#"
+CREATE TABLE IF NOT EXISTS unanimity_barrier (
+    cluster_id text COLLATE "C" NOT NULL,
+    store_name text COLLATE "C" NOT NULL,
+    coordination_id text COLLATE "C" NOT NULL,
+    operation_id text COLLATE "C" NOT NULL,
+    work text COLLATE "C" NOT NULL CHECK (work IN ('execute', 'compensate')),
+    result text,
+    recorded_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (cluster_id, store_name, coordination_id, operation_id, work)
+);
+CREATE INDEX IF NOT EXISTS unanimity_barrier_recorded_at
+    ON unanimity_barrier USING brin (recorded_at);
+"#;
+
 /// How long to keep a row that is never cleared because its journal no longer exists.
-pub(super) const RETENTION: Duration = Duration::from_secs(3_650 * 86_400);
+pub const RETENTION: Duration = Duration::from_secs(3_650 * 86_400);
 /// The maximum number of expired rows that one purge removes.
-pub(super) const PURGE_BATCH: u32 = 256;
+pub const PURGE_BATCH: u32 = 256;
 /// The number of steps between purges.
-pub(super) const PURGE_EVERY: u32 = 256;
+pub const PURGE_EVERY: u32 = 256;
 /// The maximum number of rows in a statement's result.
-pub(super) const RESULT_ROWS_MAX: usize = 1_000;
+pub const RESULT_ROWS_MAX: usize = 1_000;
 /// The maximum size of a result, encoded as JSON.
 const RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// The row of [`Work::Execute`].
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Executed {
+pub enum Executed {
     /// The operation ran and returned this result.
     Done(Value),
     /// The operation never ran, and must not run later.
@@ -46,16 +63,16 @@ pub(super) enum Executed {
 
 /// The barrier rows of one operation, which record whether it was executed and compensated.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct BarrierState {
+pub struct BarrierState {
     /// The row of [`Work::Execute`].
-    pub(super) executed: Option<Executed>,
+    pub executed: Option<Executed>,
     /// The row of [`Work::Compensate`], with its result.
-    pub(super) compensated: Option<Value>,
+    pub compensated: Option<Value>,
 }
 
 /// How a store must handle a step.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum StepAction {
+pub enum StepAction {
     /// Return this response without writing anything.
     Answer(StepAnswer),
     /// Perform the work, and write its row in the same transaction.
@@ -66,7 +83,7 @@ pub(super) enum StepAction {
 
 impl BarrierState {
     /// Determines how the store must handle `work`.
-    pub(super) fn action(&self, work: Work) -> StepAction {
+    pub fn action(&self, work: Work) -> StepAction {
         match (work, &self.executed, &self.compensated) {
             (Work::Execute, Some(Executed::Done(result)), None)
             | (Work::Compensate, _, Some(result)) => StepAction::Answer(done(result)),
@@ -81,7 +98,7 @@ impl BarrierState {
     }
 
     /// Returns the state after `work` has been performed.
-    pub(super) fn with(&self, work: Work, result: Value) -> Self {
+    pub fn with(&self, work: Work, result: Value) -> Self {
         let mut after = self.clone();
         match work {
             Work::Execute => after.executed = Some(Executed::Done(result)),
@@ -95,7 +112,7 @@ impl BarrierState {
 
     /// Returns the operation that a step performs, or `None` if it only writes its rows. An error
     /// is the response of a step that must not write anything.
-    pub(super) fn plan(&self, call: &ExecuteCall) -> Result<Option<Operation>, StepAnswer> {
+    pub fn plan(&self, call: &ExecuteCall) -> Result<Option<Operation>, StepAnswer> {
         match self.action(call.work) {
             StepAction::Answer(answer) => Err(answer),
             StepAction::RecordEmpty => Ok(None),
@@ -104,7 +121,7 @@ impl BarrierState {
     }
 
     /// Returns the rows and their results. A row without a result means that the work never ran.
-    pub(super) fn rows(&self) -> impl Iterator<Item = (Work, Option<&Value>)> {
+    pub fn rows(&self) -> impl Iterator<Item = (Work, Option<&Value>)> {
         let executed = self.executed.as_ref().map(|executed| match executed {
             Executed::Done(result) => (Work::Execute, Some(result)),
             Executed::Never => (Work::Execute, None),
@@ -114,7 +131,7 @@ impl BarrierState {
     }
 
     /// Returns the rows that a step with this result adds, in their stored form.
-    pub(super) fn new_rows(
+    pub fn new_rows(
         &self,
         call: &ExecuteCall,
         result: &Value,
@@ -127,12 +144,12 @@ impl BarrierState {
 
     /// Adds a row from its stored form. A result that cannot be parsed is treated as null, so that
     /// completed work is not repeated.
-    pub(super) fn add_row(&mut self, work: &str, result: Option<&str>) {
+    pub fn add_row(&mut self, work: &str, result: Option<&str>) {
         self.add_value(work, result.map(|json| Value::from_json(json).unwrap_or_default()));
     }
 
     /// Adds a row with its result.
-    pub(super) fn add_value(&mut self, work: &str, result: Option<Value>) {
+    pub fn add_value(&mut self, work: &str, result: Option<Value>) {
         if work == Work::Compensate.as_str() {
             self.compensated = Some(result.unwrap_or_default());
         } else {
@@ -177,7 +194,7 @@ impl BarrierState {
 }
 
 /// Describes the operation or its compensation, for use in messages.
-pub(super) fn describe_work(call: &ExecuteCall) -> String {
+pub fn describe_work(call: &ExecuteCall) -> String {
     match call.work {
         Work::Execute => format!("operation '{}'", call.operation().id),
         Work::Compensate => format!("the compensation of operation '{}'", call.operation().id),
@@ -186,7 +203,7 @@ pub(super) fn describe_work(call: &ExecuteCall) -> String {
 
 /// For a compensation, adds "the compensation of" to a message that starts with the operation's
 /// name.
-pub(super) fn prefix_compensation(call: &ExecuteCall, message: String) -> String {
+pub fn prefix_compensation(call: &ExecuteCall, message: String) -> String {
     match call.work {
         Work::Execute => message,
         Work::Compensate => format!("the compensation of {message}"),
@@ -194,33 +211,33 @@ pub(super) fn prefix_compensation(call: &ExecuteCall, message: String) -> String
 }
 
 /// The response for completed work.
-pub(super) fn done(result: &Value) -> StepAnswer {
+pub fn done(result: &Value) -> StepAnswer {
     StepAnswer::Done { result: result.clone() }
 }
 
 /// The response for a permanent failure: the work had no effect, and a retry would fail too.
-pub(super) fn failed(message: impl Into<String>) -> StepAnswer {
+pub fn failed(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: false }
 }
 
 /// Like [`failed`], for a reason that follows the name of the work.
-pub(super) fn invalid(call: &ExecuteCall, what: &str) -> StepAnswer {
+pub fn invalid(call: &ExecuteCall, what: &str) -> StepAnswer {
     failed(format!("{} {what}", describe_work(call)))
 }
 
 /// The response for a retryable failure: the work had no effect this time.
-pub(super) fn retryable_failure(message: impl Into<String>) -> StepAnswer {
+pub fn retryable_failure(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: true }
 }
 
 /// The response for an unreachable server. The work had no effect.
-pub(super) fn away(message: impl Into<String>) -> StepAnswer {
+pub fn away(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Transient { message: message.into(), cause: TransientCause::Unreachable }
 }
 
 /// The response for a disk error. The work had no effect. A full disk is a transient condition, so
 /// the engine waits for it to clear.
-pub(super) fn disk_failed(error: &io::Error, message: impl Into<String>) -> StepAnswer {
+pub fn disk_failed(error: &io::Error, message: impl Into<String>) -> StepAnswer {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => away(message),
         _ => retryable_failure(message),
@@ -228,12 +245,12 @@ pub(super) fn disk_failed(error: &io::Error, message: impl Into<String>) -> Step
 }
 
 /// The response for a temporary conflict. The work had no effect.
-pub(super) fn conflicted(message: impl Into<String>) -> StepAnswer {
+pub fn conflicted(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Transient { message: message.into(), cause: TransientCause::Conflict }
 }
 
 /// The response for work that may or may not have taken effect.
-pub(super) fn unknown(message: impl Into<String>) -> StepAnswer {
+pub fn unknown(message: impl Into<String>) -> StepAnswer {
     StepAnswer::Unknown { message: message.into() }
 }
 
@@ -251,13 +268,13 @@ fn encode(result: &Value) -> Result<String, String> {
 }
 
 /// The error message for a statement that returns too many rows.
-pub(super) fn too_many_rows() -> String {
+pub fn too_many_rows() -> String {
     format!("it returns more than {RESULT_ROWS_MAX} rows; return fewer rows, or only their count")
 }
 
 /// Builds the result of an SQL statement for later operations to use: `rows_affected` and, if the
 /// statement returns any, `rows`. Each row is a map keyed by column name.
-pub(super) fn sql_result(affected: i64, rows: Option<Vec<Value>>) -> Value {
+pub fn sql_result(affected: i64, rows: Option<Vec<Value>>) -> Value {
     let mut entries = vec![("rows_affected".into(), Value::Int(affected))];
     if let Some(rows) = rows {
         entries.push(("rows".into(), Value::List(rows)));
@@ -266,18 +283,18 @@ pub(super) fn sql_result(affected: i64, rows: Option<Vec<Value>>) -> Value {
 }
 
 /// Builds the result of a key operation, which reports whether the key already existed.
-pub(super) fn key_result(existed: bool) -> Value {
+pub fn key_result(existed: bool) -> Value {
     Value::Map(vec![("existed".into(), Value::Bool(existed))])
 }
 
 /// Returns the method that the built-in stores lack for this coordination type, if any.
-pub(super) fn missing_for(kind: CoordinationType) -> Option<&'static str> {
+pub fn missing_for(kind: CoordinationType) -> Option<&'static str> {
     (kind == CoordinationType::EventSourcing).then_some("apply_event")
 }
 
 /// Whether an operation's compensation is `None`, or a map that has one of `kinds` as its type and
 /// contains the entry `needs`.
-pub(super) fn can_compensate(operation: &Operation, kinds: &[&str], needs: &str) -> bool {
+pub fn can_compensate(operation: &Operation, kinds: &[&str], needs: &str) -> bool {
     match operation.body.get("compensation") {
         Some(Value::Null) => true,
         Some(body @ Value::Map(_)) => {

@@ -9,7 +9,7 @@ use crate::model::value::Value;
 
 /// The condition that a check tests.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Expected<'a> {
+pub enum Expected<'a> {
     /// The key has exactly this value.
     Value(&'a Value),
     /// The key exists, or does not exist.
@@ -17,11 +17,11 @@ pub(super) enum Expected<'a> {
 }
 
 /// The supported operation types.
-pub(super) const KINDS: [&str; 3] = ["put", "delete", "check"];
+pub const KINDS: [&str; 3] = ["put", "delete", "check"];
 
 /// What to do with a key.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Action<'a> {
+pub enum Action<'a> {
     /// Sets the value.
     Put(&'a Value),
     /// Removes the value, if there is one.
@@ -32,36 +32,36 @@ pub(super) enum Action<'a> {
 
 /// An operation on a key.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct KeyOperation<'a> {
-    pub(super) id: &'a str,
-    pub(super) key: &'a str,
-    pub(super) action: Action<'a>,
+pub struct KeyOperation<'a> {
+    pub id: &'a str,
+    pub key: &'a str,
+    pub action: Action<'a>,
 }
 
 impl KeyOperation<'_> {
     /// Whether the operation writes.
-    pub(super) fn is_write(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         !matches!(self.action, Action::Check(_))
     }
 
     /// Builds an error message that names the operation and its key.
-    pub(super) fn refuse(&self, what: impl std::fmt::Display) -> String {
+    pub fn refuse(&self, what: impl std::fmt::Display) -> String {
         format!("operation '{}' on the key '{}': {what}", self.id, self.key)
     }
 }
 
 /// Parses the operations of a call. An error is the reason for rejecting the transaction.
-pub(super) fn read_operations(call: &PrepareCall) -> Result<Vec<KeyOperation<'_>>, String> {
+pub fn read_operations(call: &PrepareCall) -> Result<Vec<KeyOperation<'_>>, String> {
     call.operations().map(parse_with_id).collect()
 }
 
 /// Parses one operation. Errors include the operation's id.
-pub(super) fn parse_with_id(operation: &Operation) -> Result<KeyOperation<'_>, String> {
+pub fn parse_with_id(operation: &Operation) -> Result<KeyOperation<'_>, String> {
     read_operation(operation).map_err(|what| format!("operation '{}' {what}", operation.id))
 }
 
 /// Parses one operation. Errors do not include the operation's id.
-pub(super) fn read_operation(operation: &Operation) -> Result<KeyOperation<'_>, String> {
+pub fn read_operation(operation: &Operation) -> Result<KeyOperation<'_>, String> {
     let body = &operation.body;
     let action = match operation.kind.as_str() {
         "put" => Action::Put(
@@ -103,7 +103,7 @@ fn read_expected(body: &Value) -> Result<Expected<'_>, String> {
 }
 
 /// Describes a failed check. Values are not shown, because they may be long or secret.
-pub(super) fn describe_failed_check(expected: Expected<'_>, exists: bool) -> &'static str {
+pub fn describe_failed_check(expected: Expected<'_>, exists: bool) -> &'static str {
     match (expected, exists) {
         (Expected::Value(_), true) => "the check failed: the key has a different value",
         (Expected::Value(_) | Expected::Exists(true), false) => {

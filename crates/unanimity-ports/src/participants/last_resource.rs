@@ -142,7 +142,7 @@ pub fn encode_read_only(stores: &[StoreName]) -> String {
 }
 
 /// Decodes the read-only stores. Anything other than a list of names yields an empty list.
-pub(super) fn decode_read_only(json: &str) -> Vec<StoreName> {
+pub fn decode_read_only(json: &str) -> Vec<StoreName> {
     let list = Value::from_json(json).unwrap_or(Value::Null);
     let names = list.as_list().unwrap_or_default().iter().filter_map(Value::as_text);
     names.filter_map(|name| StoreName::new(name).ok()).collect()

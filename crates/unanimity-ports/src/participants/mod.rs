@@ -51,63 +51,26 @@
 //!
 //! Invariant: each reply receives exactly one response.
 
-mod barrier;
-pub mod files;
-mod key_value;
+#[doc(hidden)]
+pub mod barrier;
+#[doc(hidden)]
+pub mod key_value;
 pub mod last_resource;
-pub mod memory;
-#[cfg(feature = "mysql")]
-pub mod mysql;
 pub mod outbox;
-mod parameters;
-pub mod postgres;
-pub mod redis;
+#[doc(hidden)]
+pub mod parameters;
 mod result_reference;
-mod sql;
-pub mod sqlite;
-mod worker;
+#[doc(hidden)]
+pub mod sql;
 pub mod workflows;
 
-#[cfg(all(test, feature = "mysql"))]
-#[path = "../../tests/engine/support/empty_data.rs"]
-mod empty_data;
-#[cfg(all(test, feature = "mysql"))]
-mod kill_test;
-#[cfg(all(test, feature = "mysql"))]
-#[path = "../../tests/engine/support/mariadb.rs"]
-mod mariadb_server_test;
 #[cfg(test)]
-mod memory_test;
-#[cfg(all(test, feature = "mysql"))]
-#[path = "../../tests/engine/support/pool.rs"]
-mod pool;
-#[cfg(test)]
-use crate::base::port;
-#[cfg(test)]
-#[path = "../../tests/engine/support/redis.rs"]
-mod redis_server_test;
-#[cfg(all(test, feature = "mysql"))]
-mod step_history_test;
-#[cfg(all(test, feature = "mysql"))]
-mod step_kill_test;
-#[cfg(all(test, feature = "mysql"))]
-mod step_subject_test;
-#[cfg(all(test, feature = "mysql"))]
-mod step_test;
-#[cfg(all(test, feature = "mysql"))]
-#[path = "../../tests/engine/support/store_groups.rs"]
-mod store_groups;
-#[cfg(test)]
+#[allow(dead_code, reason = "shared by several test programs")]
 mod test_kit;
 
-pub use files::FileStore;
-pub use memory::MemoryStore;
-#[cfg(feature = "mysql")]
-pub use mysql::MySqlStore;
+#[cfg(test)]
+use crate::base::seed::seed;
 pub use parameters::NAMED_PARAMETERS;
-pub use postgres::PostgresStore;
-pub use redis::RedisStore;
-pub use sqlite::SqliteStore;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -126,10 +89,10 @@ use crate::model::value::Value;
 use crate::protocol::token_floor::TokenFloor;
 
 /// The error that a file-based store returns for calls made before it is attached.
-const NOT_OPEN: &str = "the store is not open; it is opened when a service that uses it starts";
+pub const NOT_OPEN: &str = "the store is not open; it is opened when a service that uses it starts";
 
 /// The same for a store with a server.
-const NOT_ATTACHED: &str = "the store is not open; start a service that uses it";
+pub const NOT_ATTACHED: &str = "the store is not open; start a service that uses it";
 
 /// Data that a caller passes to its stores, such as the operations of a Python store and their
 /// context. It is opaque to the engine.
@@ -167,19 +130,19 @@ pub struct PrepareCall {
 
 impl PrepareCall {
     /// Whether the statement's rows should be returned to the caller.
-    pub(crate) fn wants_rows(&self, statement: &str) -> bool {
+    pub fn wants_rows(&self, statement: &str) -> bool {
         self.attachment.is_some() && sql::statement::has_returning(statement)
     }
 
     /// Passes the rows that an operation's statement returned to the caller.
-    pub(crate) fn deliver_result(&self, operation: &str, affected: u64, rows: Vec<Value>) {
+    pub fn deliver_result(&self, operation: &str, affected: u64, rows: Vec<Value>) {
         let Some(caller) = &self.attachment else { return };
         let affected = i64::try_from(affected).unwrap_or(i64::MAX);
         caller.take_result(operation, barrier::sql_result(affected, Some(rows)));
     }
 
     /// Tells the caller that this operation has found other data than it expects.
-    pub(crate) fn report_failed_check(&self, operation: &str) {
+    pub fn report_failed_check(&self, operation: &str) {
         if let Some(caller) = &self.attachment {
             caller.take_failed_check(operation);
         }
@@ -191,17 +154,17 @@ impl PrepareCall {
     }
 
     /// The vote for an id that is already prepared. Neither COMMIT nor ABORT would be accurate.
-    pub(crate) fn already_prepared(&self) -> Vote {
+    pub fn already_prepared(&self) -> Vote {
         Vote::Unknown { reason: self.describe_prepared() }
     }
 
     /// The vote for an id that was already committed.
-    pub(crate) fn committed_before(&self) -> Vote {
+    pub fn committed_before(&self) -> Vote {
         committed_before(self.id())
     }
 
     /// The message for an id that is already prepared.
-    pub(crate) fn describe_prepared(&self) -> String {
+    pub fn describe_prepared(&self) -> String {
         let id = self.id();
         format!(
             "the transaction '{id}' is already prepared in this store, and stays prepared \
@@ -289,7 +252,7 @@ pub fn mistake_in(store: &dyn Participant, operation: &Operation) -> Option<Stri
 pub const SUBCLASS_IDENTITY: Timestamp = Timestamp(1);
 
 /// Parses the time at which a store was created, which is its identity. An empty text is none.
-fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
+pub fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
     let invalid = |_| {
         "it does not contain the time at which the store was created; restore it from a backup, \
          or delete it if no coordination is open"
@@ -300,14 +263,14 @@ fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
 }
 
 /// The vote for an id that was already committed.
-pub(crate) fn committed_before(id: &CoordinationId) -> Vote {
+pub fn committed_before(id: &CoordinationId) -> Vote {
     Vote::CommittedBefore {
         reason: format!("the transaction '{id}' was already committed in this store"),
     }
 }
 
 /// The acknowledgement of an abort that arrives after the commit.
-fn committed_before_abort(id: &CoordinationId) -> Acknowledgement {
+pub fn committed_before_abort(id: &CoordinationId) -> Acknowledgement {
     let message = format!(
         "the transaction '{id}' was already committed in this store, so it cannot be aborted"
     );
@@ -315,12 +278,12 @@ fn committed_before_abort(id: &CoordinationId) -> Acknowledgement {
 }
 
 /// The acknowledgement of a decision whose transaction has had the opposite `outcome`.
-fn already(outcome: &str) -> Acknowledgement {
+pub fn already(outcome: &str) -> Acknowledgement {
     Acknowledgement::Failed { message: format!("it was already {outcome} in this store") }
 }
 
 /// The failpoints before and after the delivery of a decision.
-fn failpoints_of(decision: Decision) -> (&'static str, &'static str) {
+pub fn failpoints_of(decision: Decision) -> (&'static str, &'static str) {
     match decision {
         Decision::Commit => ("store_commit", "store_committed"),
         Decision::Abort => ("store_abort", "store_aborted"),

@@ -8,11 +8,11 @@
 use crate::model::value::Value;
 
 /// The hint for lists that may have been meant as rows.
-pub(crate) const MANY_HINT: &str = "if each list is a row, add many=True";
+pub const MANY_HINT: &str = "if each list is a row, add many=True";
 
 /// The error for lists passed to a statement with one parameter. They could be single-value rows,
 /// or values that the column cannot hold.
-pub(crate) const AMBIGUOUS_LIST: &str = "has a list for the only parameter of its statement, but \
+pub const AMBIGUOUS_LIST: &str = "has a list for the only parameter of its statement, but \
     that column does not accept lists; if each list is a row, add many=True; otherwise pass a \
     str, for example from json.dumps";
 
@@ -25,7 +25,7 @@ const COUNT_MAX: usize = 65_535;
 
 /// Rejects more values than one execution allows. A server would close the connection instead of
 /// responding.
-pub(crate) fn check_count(parameters: &[Value]) -> Result<(), String> {
+pub fn check_count(parameters: &[Value]) -> Result<(), String> {
     if parameters.len() <= COUNT_MAX || rows(parameters).is_some() {
         return Ok(());
     }
@@ -37,7 +37,7 @@ pub(crate) fn check_count(parameters: &[Value]) -> Result<(), String> {
 }
 
 /// Reads the operation's `many` flag, which states whether its parameters are rows.
-pub(crate) fn many(body: &Value) -> Result<Option<bool>, String> {
+pub fn many(body: &Value) -> Result<Option<bool>, String> {
     match body.get("many") {
         None | Some(Value::Null) => Ok(None),
         Some(Value::Bool(many)) => Ok(Some(*many)),
@@ -47,17 +47,17 @@ pub(crate) fn many(body: &Value) -> Result<Option<bool>, String> {
 
 /// Whether a statement with one parameter may have been given a list by mistake. A one-element
 /// tuple is a row.
-pub(crate) fn has_list(parameters: &[Value]) -> bool {
+pub fn has_list(parameters: &[Value]) -> bool {
     parameters.iter().any(|value| matches!(value, Value::List(_)))
 }
 
 /// Returns the values for each execution, if all parameters are rows.
-pub(crate) fn rows(parameters: &[Value]) -> Option<Vec<&[Value]>> {
+pub fn rows(parameters: &[Value]) -> Option<Vec<&[Value]>> {
     parameters.iter().map(row).collect()
 }
 
 /// Rejects any parameter that is not a row, for an operation that sets `many`.
-pub(crate) fn check_rows(parameters: &[Value]) -> Result<(), String> {
+pub fn check_rows(parameters: &[Value]) -> Result<(), String> {
     let Some(index) = parameters.iter().position(|value| row(value).is_none()) else {
         return Ok(());
     };

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-use super::{DeliveryCall, ExecuteCall, Participant, PrepareCall};
-use crate::base::reply::{Lost, Reply};
-use crate::model::ids::{ClusterId, CoordinationId, StoreName};
-use crate::model::outcome::{Acknowledgement, Vote};
-use crate::model::request::{CoordinationRequest, RequestParts};
-use crate::model::step::{StepAnswer, StepResults, Work};
-use crate::model::value::Value;
+use unanimity::base::reply::{Lost, Reply};
+use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
+use unanimity::model::outcome::{Acknowledgement, Vote};
+use unanimity::model::request::{CoordinationRequest, RequestParts};
+use unanimity::model::step::{StepAnswer, StepResults, Work};
+use unanimity::model::value::Value;
+use unanimity::participants::{DeliveryCall, ExecuteCall, Participant, PrepareCall};
 
 /// The store's name in the tests' services.
 pub(super) const STORE: &str = "store";
@@ -214,7 +214,7 @@ pub(super) struct Random(u64);
 
 impl Random {
     pub(super) fn new() -> Self {
-        Self(crate::base::seed::seed())
+        Self(super::seed())
     }
 
     /// Returns a number below `bound`, using splitmix64.

@@ -1,5 +1,4 @@
-//! The Python class for a Raft node, and a service's consensus port, which is either such a node or
-//! an adapter for a user's consensus service.
+//! The Python class for a Raft node.
 //!
 //! `convert` converts values, `node` opens and closes the node, and `backup` saves and restores a
 //! cluster's state. Invariants: every method returns immediately, and delivers its result through a
@@ -19,16 +18,16 @@ use pyo3::types::{PyDict, PyList};
 use unanimity::base::reply::Reply;
 use unanimity::base::tasks::SpawnBoxed;
 use unanimity::cluster::{self, ClusterError, ReplicatedLog};
-use unanimity::consensus::Consensus;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
-use unanimity::consensus::raft::{Change, RaftOptions, RaftStatus};
+use unanimity::consensus::raft::{self, Change, RaftOptions, RaftStatus};
+use unanimity::observe::metrics::Sample;
 use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
-use crate::callbacks::ports::PythonConsensus;
 use crate::errors;
 use crate::errors::Raise;
+use crate::observe::metric_values::NodeSource;
 use crate::observe::{alert_inputs, metric_values};
-use crate::threading::bridge::{Bridge, Shared};
+use crate::threading::bridge::Bridge;
 use crate::threading::futures::{made, none, plain};
 use crate::threading::runtime;
 use crate::values::convert::value_or;
@@ -254,7 +253,7 @@ impl RaftNode {
     /// The alert rule inputs for a node that has no service.
     fn read_alerts<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let status = self.running(py)?.node.status_now();
-        let dict = alert_inputs::node_reading(py, Some(&status))?;
+        let dict = alert_inputs::node_reading(py, &members_gone(&status))?;
         let lost = status.trouble.is_some().then(|| (&status.node_id, status.unreachable()));
         dict.set_item("lost_majority", lost)?;
         Ok(dict)
@@ -330,47 +329,46 @@ fn spawn_completing(
     })
 }
 
-/// What makes a service's decisions final.
-pub(crate) enum Decider {
-    /// The journal, where the first record wins.
-    Journal,
-    /// A consensus service that is consulted before the journal. Includes its log if it is one of
-    /// this package's nodes.
-    Service(Arc<dyn Consensus>, Option<Arc<dyn ReplicatedLog>>),
-    /// A cluster that also stores the journal.
-    Cluster(Arc<dyn ReplicatedLog>),
+/// The running node, if `object` is one of this package's nodes.
+pub(crate) fn own_node(object: &Bound<'_, PyAny>) -> PyResult<Option<Arc<raft::RaftNode>>> {
+    let Ok(own_node) = object.cast::<RaftNode>() else { return Ok(None) };
+    Ok(Some(Arc::clone(&own_node.get().running(object.py())?.node)))
 }
 
-/// Chooses the decider for a service's consensus object. If `keeps_journal` is set, decisions are
-/// ordinary records in the cluster's journal.
-pub(crate) fn decider_of(
-    bridge: &Arc<Shared>,
-    object: Option<&Bound<'_, PyAny>>,
-    keeps_journal: bool,
-) -> PyResult<Decider> {
-    let Some(object) = object else { return Ok(Decider::Journal) };
-    let Ok(own_node) = object.cast::<RaftNode>() else {
-        return Ok(Decider::Service(Arc::new(PythonConsensus::adapt(bridge, object)?), None));
-    };
-    let node = Arc::clone(&own_node.get().running(object.py())?.node);
-    Ok(if keeps_journal {
-        Decider::Cluster(node)
-    } else {
-        Decider::Service(node.clone(), Some(node))
-    })
-}
-
-/// Returns a non-blocking status reader for one of this package's nodes, or `None` for a user's
-/// service. The reader returns `None` while the node is not running.
-pub(crate) fn status_of(
-    object: Option<&Bound<'_, PyAny>>,
-) -> Option<Box<dyn Fn() -> Option<RaftStatus> + Send + Sync>> {
+/// Returns the source of metrics for one of this package's nodes, or `None` for a user's service.
+pub(crate) fn source_of(object: Option<&Bound<'_, PyAny>>) -> Option<Box<dyn NodeSource>> {
     let own_node = object?.cast::<RaftNode>().ok()?.get();
-    let (node, pid) = (Arc::clone(&own_node.node), own_node.pid);
-    Some(Box::new(move || {
-        let running = (pid == std::process::id()).then(|| node.running().ok()).flatten()?;
+    Some(Box::new(StatusReader { node: Arc::clone(&own_node.node), pid: own_node.pid }))
+}
+
+struct StatusReader {
+    node: Arc<Node>,
+    pid: u32,
+}
+
+impl StatusReader {
+    /// `None` while the node is not running.
+    fn status(&self) -> Option<RaftStatus> {
+        let running = (self.pid == std::process::id()).then(|| self.node.running().ok())??;
         Some(running.node.status_now())
-    }))
+    }
+}
+
+impl NodeSource for StatusReader {
+    fn add_samples(&self, samples: &mut Vec<Sample>) {
+        if let Some(status) = self.status() {
+            metric_values::of_node(&status, samples);
+        }
+    }
+
+    fn members_gone(&self) -> Vec<String> {
+        self.status().as_ref().map(members_gone).unwrap_or_default()
+    }
+}
+
+/// Only the leader knows, because other nodes rarely call their peers.
+fn members_gone(status: &RaftStatus) -> Vec<String> {
+    if status.state == "leader" { status.unreachable() } else { Vec::new() }
 }
 
 /// Parses each node into its id and address, for validating a node list.

@@ -13,11 +13,14 @@ use unanimity::events::in_process::InProcessEventBus;
 use unanimity::events::journal::JournalEventBus;
 #[cfg(feature = "wheel")]
 use unanimity::events::nats::{NatsEventBus, NatsOptions};
+#[cfg(feature = "wheel")]
 use unanimity::events::postgres::{PostgresBusOptions, PostgresEventBus};
 
 use crate::errors;
 use crate::threading::runtime;
-use crate::values::settings::{settings, time};
+use crate::values::settings::settings;
+#[cfg(feature = "wheel")]
+use crate::values::settings::time;
 
 settings! {
     struct InProcess {
@@ -28,15 +31,15 @@ settings! {
     struct Journal {
         journal: PathBuf,
     }
-
-    struct Postgres {
-        dsn: String,
-        patience_seconds: f64,
-    }
 }
 
 #[cfg(feature = "wheel")]
 settings! {
+    struct Postgres {
+        dsn: String,
+        patience_seconds: f64,
+    }
+
     struct Nats {
         url: String,
         stream: String,
@@ -65,6 +68,9 @@ pub(super) fn make(
             // This is fast, unless another process has locked the file.
             Arc::new(errors::detached(py, || JournalEventBus::open(&file, runtime))?)
         }
+        #[cfg(not(feature = "wheel"))]
+        "postgres" => return Err(errors::not_built(py, "PostgreSQL")),
+        #[cfg(feature = "wheel")]
         "postgres" => {
             let given: Postgres = settings.extract()?;
             let patience = time(py, given.patience_seconds)?;

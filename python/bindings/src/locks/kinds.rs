@@ -5,13 +5,16 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+#[cfg(feature = "wheel")]
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::locks::host::HostLockManager;
 use unanimity::locks::local::LocalLockManager;
+#[cfg(feature = "wheel")]
 use unanimity::locks::postgres::{PostgresLockManager, PostgresLockOptions};
+#[cfg(feature = "wheel")]
 use unanimity::locks::replicated::ReplicatedLockManager;
 #[cfg(feature = "wheel")]
 use unanimity::locks::zookeeper::{
@@ -19,10 +22,13 @@ use unanimity::locks::zookeeper::{
 };
 use unanimity::locks::{LockManager, ShutdownSignal};
 
+#[cfg(feature = "wheel")]
 use crate::consensus::RaftNode;
 use crate::errors;
 use crate::threading::runtime;
-use crate::values::settings::{settings, time};
+use crate::values::settings::settings;
+#[cfg(feature = "wheel")]
+use crate::values::settings::time;
 
 /// A newly built manager.
 pub(super) struct Made {
@@ -43,7 +49,10 @@ settings! {
         /// The number of engine threads, used if they have not been started yet.
         workers: Option<usize>,
     }
+}
 
+#[cfg(feature = "wheel")]
+settings! {
     /// Times are in seconds.
     struct Postgres {
         dsn: String,
@@ -57,10 +66,7 @@ settings! {
     struct Raft {
         node: Py<RaftNode>,
     }
-}
 
-#[cfg(feature = "wheel")]
-settings! {
     /// Times are in seconds, as for PostgreSQL.
     struct ZooKeeper {
         connection: String,
@@ -88,6 +94,9 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)
         }
+        #[cfg(not(feature = "wheel"))]
+        "postgres" => return Err(errors::not_built(py, "PostgreSQL")),
+        #[cfg(feature = "wheel")]
         "postgres" => {
             let given: Postgres = settings.extract()?;
             let options = PostgresLockOptions {
@@ -101,6 +110,9 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)
         }
+        #[cfg(not(feature = "wheel"))]
+        "raft" => return Err(errors::not_built(py, "Raft")),
+        #[cfg(feature = "wheel")]
         "raft" => {
             let log = settings.extract::<Raft>()?.node.get().log(py)?;
             let manager = ReplicatedLockManager::new(log, runtime::handle(None)?);
@@ -141,6 +153,7 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
 }
 
 /// Even without deadlock detection, the interval is used for other maintenance.
+#[cfg(feature = "wheel")]
 fn detection(py: Python<'_>, seconds: Option<f64>) -> PyResult<Duration> {
     seconds.map_or(Ok(Duration::from_secs(1)), |seconds| time(py, seconds))
 }

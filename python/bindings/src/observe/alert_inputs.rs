@@ -7,7 +7,6 @@
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::clock::now;
-use unanimity::consensus::raft::RaftStatus;
 use unanimity::engine::operator::open_work::{Backlog, OpenWork};
 use unanimity::model::ids::CoordinationId;
 use unanimity::observe::AlertCounts;
@@ -17,9 +16,9 @@ pub(crate) fn reading(
     py: Python<'_>,
     counts: &AlertCounts,
     open: &OpenWork,
-    node: Option<&RaftStatus>,
+    members_gone: &[String],
 ) -> PyResult<Py<PyAny>> {
-    let dict = node_reading(py, node)?;
+    let dict = node_reading(py, members_gone)?;
     dict.set_item("ended", counts.ended)?;
     dict.set_item("failed", counts.failed)?;
     dict.set_item("slow", counts.slow)?;
@@ -52,12 +51,10 @@ pub(crate) fn certificate_expiries() -> Vec<(String, i64)> {
 /// the seconds until each certificate expires.
 pub(crate) fn node_reading<'py>(
     py: Python<'py>,
-    node: Option<&RaftStatus>,
+    members_gone: &[String],
 ) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(py);
-    // Only the leader knows, because other nodes rarely call their peers.
-    let leader = node.filter(|status| status.state == "leader");
-    dict.set_item("members_gone", leader.map(RaftStatus::unreachable).unwrap_or_default())?;
+    dict.set_item("members_gone", members_gone)?;
     let now = now().0 / 1_000_000;
     let left = certificate_expiries().into_iter().map(|(file, end)| (file, end - now));
     dict.set_item("certificates", left.collect::<Vec<_>>())?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
 use unanimity::base::reply;
+#[cfg(feature = "wheel")]
 use unanimity::consensus::raft::RaftStatus;
 use unanimity::db::certificate_expiries;
 use unanimity::observe::Tally;
@@ -26,12 +27,20 @@ const ENGINE_WAIT: Duration = Duration::from_secs(5);
 /// The timeout for probing the journal. The result appears in the gauges.
 const JOURNAL_WAIT: Duration = Duration::from_millis(500);
 
+/// Reads a cluster node's status without blocking. Reports nothing while the node is not running.
+pub(crate) trait NodeSource: Send + Sync {
+    fn add_samples(&self, samples: &mut Vec<Sample>);
+
+    /// The members that do not respond.
+    fn members_gone(&self) -> Vec<String>;
+}
+
 /// The sources of a service's metrics.
 pub(crate) struct Sources {
     pub(crate) tally: Arc<Tally>,
     pub(crate) listeners: Arc<ListenerCounts>,
     /// Reads the status of the service's cluster node, if it is a built-in one.
-    pub(crate) node: Option<Box<dyn Fn() -> Option<RaftStatus> + Send + Sync>>,
+    pub(crate) node: Option<Box<dyn NodeSource>>,
 }
 
 impl Sources {
@@ -41,8 +50,8 @@ impl Sources {
         if let Some(engine) = engine.filter(|engine| engine.is_of_this_process()) {
             samples.extend(of_engine(engine));
         }
-        if let Some(status) = self.node.as_ref().and_then(|status| status()) {
-            of_node(&status, &mut samples);
+        if let Some(node) = &self.node {
+            node.add_samples(&mut samples);
         }
         of_certificates(&mut samples);
         let load = |number: &AtomicU64| number.load(Ordering::Relaxed);
@@ -76,6 +85,7 @@ fn of_engine(engine: &Engine) -> Vec<Sample> {
 }
 
 /// Adds a node's metrics.
+#[cfg(feature = "wheel")]
 pub(crate) fn of_node(status: &RaftStatus, samples: &mut Vec<Sample>) {
     let lag = status.last_log.saturating_sub(status.last_applied);
     samples.extend([

@@ -48,7 +48,7 @@ use crate::values::records;
 use crate::values::request::{Unreadable, request_parts};
 use crate::values::rows::Rows;
 use crate::workflows::Runs;
-use crate::{consensus, errors, locks};
+use crate::{errors, locks};
 
 /// A store's name, and the method that commits its enlisted transaction.
 type Decider = (String, Py<PyAny>);
@@ -145,7 +145,7 @@ impl Coordinator {
             stores.iter().filter_map(|(_, it)| crate::stores::native::participant(&it).transpose());
         let native_stores = native.collect::<PyResult<_>>()?;
         let workers: Option<usize> = start::number(config, "coordination_worker_threads")?;
-        let decider = consensus::decider_of(&shared, consensus.as_ref(), journal.is_none())?;
+        let decider = start::decider_of(&shared, consensus.as_ref(), journal.is_none())?;
         let tally = Arc::new(Tally::new(named.iter().map(|(name, ..)| name.clone())));
         let (bus, collector) = (event_bus.as_ref(), metrics.as_ref());
         let alerting = alerting.map(|a| PythonAlerting::adapt(&shared, &a).map(Arc::new));
@@ -153,7 +153,10 @@ impl Coordinator {
         let (alerts, counters) = (alerting.clone(), alert_counters.clone());
         let listeners = PythonListeners::adapt(&shared, &tally, bus, collector, alerts, counters)?;
         let listener_counts = listeners.counts();
-        let node = consensus::status_of(consensus.as_ref());
+        #[cfg(feature = "wheel")]
+        let node = crate::consensus::source_of(consensus.as_ref());
+        #[cfg(not(feature = "wheel"))]
+        let node = None;
         let counts = is_measured.then(|| Arc::clone(&tally) as Arc<dyn Observer>).into_iter();
         let gate = config.get_item("outbox_gate")?.filter(|gate| !gate.is_none());
         let gate = gate.map(|gate| PythonGate::adapt(&shared, &gate)).transpose()?;
@@ -593,11 +596,11 @@ impl Coordinator {
     /// Reads the alert rule inputs: the events since the last reading, and open work older than
     /// `age` seconds.
     fn read_alerts(&self, py: Python<'_>, age: f64, future: Py<PyAny>) -> PyResult<()> {
-        let (alert_counters, node) =
-            (self.alert_counters.clone(), self.numbers.node.as_ref().and_then(|it| it()));
+        let alert_counters = self.alert_counters.clone();
+        let gone = self.numbers.node.as_ref().map(|it| it.members_gone()).unwrap_or_default();
         let make = move |py: Python<'_>, open: OpenWork| {
             let counts = alert_counters.map(|counters| counters.read()).unwrap_or_default();
-            alert_inputs::reading(py, &counts, &open, node.as_ref())
+            alert_inputs::reading(py, &counts, &open, &gone)
         };
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
         self.engine.ask(py, future, make, |engine, reply| engine.open_work(age, reply))

@@ -12,20 +12,20 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply;
+use unanimity::cluster::ReplicatedLog;
+use unanimity::consensus::Consensus;
 use unanimity::consensus::log_table::with_consensus_log;
 use unanimity::engine::{self, EngineError, Options, Ports, RecoveryReport};
 use unanimity::events::EventBus;
 use unanimity::events::on_demand::OnDemandEventBus;
-use unanimity::journal::postgres::is_postgres;
-use unanimity::journal::{self, Journal, JournalOptions, ReplicatedJournal};
+use unanimity::journal::{self, JournalOptions};
 use unanimity::locks::LockManager;
 use unanimity::model::ids::StoreName;
 use unanimity::observe::{AlertCounters, Observer};
 use unanimity::participants::Participant;
 
-use crate::callbacks::ports::{PythonAlerting, PythonListeners};
+use crate::callbacks::ports::{PythonAlerting, PythonConsensus, PythonListeners};
 use crate::callbacks::python_store::PythonStore;
-use crate::consensus::Decider;
 use crate::errors;
 use crate::observe::traces::Traces;
 use crate::stores::native;
@@ -38,6 +38,37 @@ use crate::threading::step_threads::StepThreads;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What makes a service's decisions final.
+pub(crate) enum Decider {
+    /// The journal, where the first record wins.
+    Journal,
+    /// A consensus service that is consulted before the journal. Includes its log if it is one of
+    /// this package's nodes.
+    Service(Arc<dyn Consensus>, Option<Arc<dyn ReplicatedLog>>),
+    /// A cluster that also stores the journal.
+    #[cfg(feature = "wheel")]
+    Cluster(Arc<dyn ReplicatedLog>),
+}
+
+/// Chooses the decider for a service's consensus object. If `keeps_journal` is set, decisions are
+/// ordinary records in the cluster's journal.
+#[cfg_attr(not(feature = "wheel"), expect(unused_variables, reason = "there is no cluster"))]
+pub(crate) fn decider_of(
+    bridge: &Arc<Shared>,
+    object: Option<&Bound<'_, PyAny>>,
+    keeps_journal: bool,
+) -> PyResult<Decider> {
+    let Some(object) = object else { return Ok(Decider::Journal) };
+    #[cfg(feature = "wheel")]
+    if let Some(node) = crate::consensus::own_node(object)? {
+        if keeps_journal {
+            return Ok(Decider::Cluster(node));
+        }
+        return Ok(Decider::Service(node.clone(), Some(node)));
+    }
+    Ok(Decider::Service(Arc::new(PythonConsensus::adapt(bridge, object)?), None))
+}
 
 /// The arguments for starting an engine.
 pub(crate) struct StartArguments {
@@ -68,13 +99,14 @@ pub(crate) fn start_engine(
     let leases = arguments.native_stores.into_iter().map(StoreLease::take).collect();
     let (location, settings) = (arguments.journal, arguments.journal_options);
     let open = || journal::open(&location, settings, false);
-    let is_kept_by_cluster = matches!(arguments.decider, Decider::Cluster(_));
+    let is_kept_by_cluster = !matches!(arguments.decider, Decider::Journal | Decider::Service(..));
     let (journal, consensus, cluster) = match arguments.decider {
+        #[cfg(feature = "wheel")]
         Decider::Cluster(log) => {
             let is_cancelled = || is_cancelled.load(Ordering::Relaxed) || bridge.is_closed();
-            let journal = ReplicatedJournal::open_unless(Arc::clone(&log), &is_cancelled)
+            let journal = journal::ReplicatedJournal::open_unless(Arc::clone(&log), &is_cancelled)
                 .map_err(|error| if is_cancelled() { EngineError::Closed } else { error.into() })?;
-            (Arc::new(journal) as Arc<dyn Journal>, None, Some(log))
+            (Arc::new(journal) as Arc<dyn journal::Journal>, None, Some(log))
         }
         Decider::Service(mut consensus, cluster) => {
             let journal = open()?;
@@ -140,7 +172,8 @@ fn default_bus_of(journal: &OsStr, runtime: &tokio::runtime::Handle) -> Option<A
     let runtime = runtime.clone();
     match journal.to_str() {
         Some("memory:") => None,
-        Some(dsn) if is_postgres(dsn) => {
+        #[cfg(feature = "wheel")]
+        Some(dsn) if journal::postgres::is_postgres(dsn) => {
             Some(Arc::new(OnDemandEventBus::in_postgres(dsn, runtime)))
         }
         _ => Some(Arc::new(OnDemandEventBus::beside(Path::new(journal), runtime))),

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::participants::last_resource::LastResourceUse;
-use unanimity::participants::{
-    FileStore, MemoryStore, Participant, ParticipantError, PostgresStore, RedisStore, SqliteStore,
-};
+use unanimity::participants::{FileStore, MemoryStore, Participant, SqliteStore};
+#[cfg(feature = "wheel")]
+use unanimity::participants::{MySqlStore, ParticipantError, PostgresStore, RedisStore};
 
 use crate::errors;
 use crate::threading::runtime;
@@ -28,7 +28,10 @@ settings! {
         foreign_keys: Option<bool>,
         serves_outbox: bool,
     }
+}
 
+#[cfg(feature = "wheel")]
+settings! {
     /// PostgreSQL and MySQL.
     struct SqlServer {
         dsn: String,
@@ -52,8 +55,10 @@ pub(crate) fn make(
     name: &str,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Arc<dyn Participant>> {
+    #[cfg(feature = "wheel")]
     let refused = |error: ParticipantError| errors::config(py, error.message);
     // A macro, because the stores' constructors have the same signature but share no trait.
+    #[cfg(feature = "wheel")]
     macro_rules! sql_server {
         ($store:ty) => {{
             let given: SqlServer = settings.extract()?;
@@ -63,7 +68,7 @@ pub(crate) fn make(
             if let Some(name) = &given.last_resource {
                 store = store.with_last_resource(usage(py, name)?);
             }
-            Arc::new(if given.serves_outbox { store.with_outbox() } else { store })
+            if given.serves_outbox { store.with_outbox() } else { store }.into_participant()
         }};
     }
     Ok(match kind {
@@ -80,11 +85,17 @@ pub(crate) fn make(
                 Arc::new(store)
             }
         }
+        #[cfg(not(feature = "wheel"))]
+        "postgres" => return Err(errors::not_built(py, "PostgreSQL")),
+        #[cfg(feature = "wheel")]
         "postgres" => sql_server!(PostgresStore),
         #[cfg(not(feature = "wheel"))]
         "mysql" => return Err(errors::not_built(py, "MySQL")),
         #[cfg(feature = "wheel")]
-        "mysql" => sql_server!(unanimity::participants::MySqlStore),
+        "mysql" => sql_server!(MySqlStore),
+        #[cfg(not(feature = "wheel"))]
+        "redis" => return Err(errors::not_built(py, "Redis")),
+        #[cfg(feature = "wheel")]
         "redis" => {
             let given: Redis = settings.extract()?;
             let (prefix, waits) = (&given.prefix, given.waits_for_disk);

@@ -22,6 +22,7 @@ use unanimity::engine;
 use unanimity::events::EventBus;
 use unanimity::locks::{LockManager, ShutdownSignal};
 
+#[cfg(feature = "wheel")]
 use crate::consensus::Node;
 use crate::errors;
 use crate::observe::logging;
@@ -44,6 +45,7 @@ static LOCKS: Mutex<Vec<OpenManager>> = Mutex::new(Vec::new());
 static BUSES: Mutex<Vec<Weak<dyn EventBus>>> = Mutex::new(Vec::new());
 
 /// The cluster nodes. A dropped node keeps running, and leaves its cluster at exit.
+#[cfg(feature = "wheel")]
 static NODES: Mutex<Vec<Arc<Node>>> = Mutex::new(Vec::new());
 
 /// A lock manager, which may be dropped before its shutdown is complete.
@@ -188,6 +190,7 @@ pub(crate) fn close_bus_at_exit(bus: &Arc<dyn EventBus>) {
 }
 
 /// Registers a node before it starts. See [`close_at_exit`].
+#[cfg(feature = "wheel")]
 pub(crate) fn keep_node(node: &Arc<Node>) {
     let mut nodes = lock(&NODES);
     nodes.retain(|known| Arc::strong_count(known) > 1 || known.is_running());
@@ -197,6 +200,7 @@ pub(crate) fn keep_node(node: &Arc<Node>) {
 }
 
 /// Unregisters a node before it is closed. See [`keep_node`].
+#[cfg(feature = "wheel")]
 pub(crate) fn forget_node(node: &Arc<Node>) {
     lock(&NODES).retain(|known| !Arc::ptr_eq(known, node));
 }
@@ -221,7 +225,9 @@ fn close_buses(buses: Vec<Weak<dyn EventBus>>) {
 /// records to `logging`.
 #[pyfunction]
 pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
-    let (locks, buses, nodes) = (take(&LOCKS), take(&BUSES), take(&NODES));
+    let (locks, buses) = (take(&LOCKS), take(&BUSES));
+    #[cfg(feature = "wheel")]
+    let nodes = take(&NODES);
     py.detach(|| {
         close_buses(buses);
         let open = std::mem::take(&mut *lock(&OPEN));
@@ -232,7 +238,9 @@ pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
         }
         if !working.is_empty() {
             // A step's thread works until the process ends, so its run must be kept until then.
-            return std::mem::forget((working, locks, nodes));
+            #[cfg(feature = "wheel")]
+            std::mem::forget(nodes);
+            return std::mem::forget((working, locks));
         }
         // Do this after the engines, which release their own locks.
         for (manager, signal) in locks {
@@ -244,6 +252,7 @@ pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
         let current = lock(&RUNTIME).take();
         match current {
             Some(current) if current.pid == std::process::id() => {
+                #[cfg(feature = "wheel")]
                 for node in &nodes {
                     node.close_at_exit(current.runtime.handle());
                 }
@@ -308,6 +317,7 @@ pub(crate) fn leave_all_to_parent() {
     // Leak them, because their threads and tasks belong to the parent.
     leak_all(take(&LOCKS).iter().map(|(manager, _)| manager));
     leak_all(take(&BUSES).iter());
+    #[cfg(feature = "wheel")]
     std::mem::forget(take(&NODES));
 }
 

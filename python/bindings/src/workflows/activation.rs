@@ -7,6 +7,7 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
+use unanimity::model::decode::Decode;
 use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, TIME_PARAMETER_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
@@ -84,7 +85,7 @@ impl Policy {
     /// Whether a recorded target, as JSON, is a step of a child's handle.
     #[staticmethod]
     fn is_internal(target: &str) -> PyResult<bool> {
-        Ok(serde_json::from_str::<Target>(target).map_err(json_error)?.author() == Author::Handle)
+        Ok(Target::decode(target).map_err(json_error)?.author() == Author::Handle)
     }
 
     /// The policy for a call of a step with this key.
@@ -211,8 +212,8 @@ impl Activation {
 
     /// Responds with the options of a remote start, as JSON.
     fn resolved(&self, py: Python<'_>, options: &str) -> PyResult<()> {
-        let options = serde_json::from_str(options).map_err(json_error)?;
-        self.reply.respond(py, ActivationReply::Resolved(options))
+        let options = Decode::decode(options).map_err(json_error)?;
+        self.reply.respond(py, ActivationReply::Resolved(Arc::new(options)))
     }
 
     fn waiting(

@@ -6,6 +6,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use unanimity::base::sync::lock;
+use unanimity::model::decode::Decode;
 use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::request::CoordinationRequest;
@@ -35,7 +36,7 @@ use crate::values::convert::from_value;
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn queue_of(json: Option<&str>) -> PyResult<Option<QueueSpec>> {
-    json.map(serde_json::from_str).transpose().map_err(json_error)
+    json.map(Decode::decode).transpose().map_err(json_error)
 }
 
 /// Converts the name of a command, or a tuple of a plan, its arguments and its metadata.
@@ -45,7 +46,7 @@ pub(super) fn command_of(command: &Bound<'_, PyAny>) -> PyResult<ScheduleCommand
     }
     let (plan, arguments, metadata): (String, Bound<'_, PyAny>, Bound<'_, PyAny>) =
         command.extract()?;
-    let plan: Plan = serde_json::from_str(&plan).map_err(json_error)?;
+    let plan: Plan = Decode::decode(&plan).map_err(json_error)?;
     Timetable::new(&plan.times).map_err(|problem| {
         let message = format!("cannot define the schedule '{}': {problem}", plan.id);
         errors::invalid(command.py(), message)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
+use unanimity::model::decode::Decode;
 use unanimity::model::notes::OPTIONS_KEY;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
@@ -47,7 +48,7 @@ pub(crate) struct RunHistory(pub(super) Arc<History>);
 
 /// The inverse of [`text_of_log`].
 pub(super) fn log_of(text: &str) -> PyResult<RunLog> {
-    let (batches, messages) = serde_json::from_str(text).map_err(json_error)?;
+    let (batches, messages) = Decode::decode(text).map_err(json_error)?;
     Ok(RunLog { batches, messages, ..RunLog::default() })
 }
 
@@ -98,7 +99,7 @@ impl RunHistory {
     fn deadline(&self, metadata: &Bound<'_, PyAny>) -> PyResult<Option<i64>> {
         let metadata = recordable(metadata, "metadata", usize::MAX)?;
         let text = metadata.get(OPTIONS_KEY).and_then(Value::as_text).unwrap_or("{}");
-        let given: RunOptions = serde_json::from_str(text).map_err(json_error)?;
+        let given: RunOptions = Decode::decode(text).map_err(json_error)?;
         let options = self.0.options.as_deref().unwrap_or(&given);
         Ok(self.0.deadline(options, &metadata).map(|at| at.0))
     }

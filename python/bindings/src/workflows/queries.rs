@@ -11,6 +11,7 @@ use unanimity::base::reply;
 use unanimity::engine::RunsAtRest;
 use unanimity::journal::runs::{RunFilter, RunSupport};
 use unanimity::journal::{StoredCoordination, Texts};
+use unanimity::model::decode::Decode;
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
 use unanimity::model::notes::WORKFLOW_KEY;
 use unanimity::model::outcome::Decision;
@@ -127,7 +128,7 @@ impl Runs {
     /// The feature level that a run with these options, as JSON, needs.
     #[staticmethod]
     fn level_of(options: &str) -> PyResult<u8> {
-        Ok(serde_json::from_str::<RunOptions>(options).map_err(json_error)?.level().0)
+        Ok(RunOptions::decode(options).map_err(json_error)?.level().0)
     }
 
     /// Whether a run with these options, as JSON, joins the open run of its key.
@@ -271,7 +272,7 @@ impl Runs {
         control: &str,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let controls = vec![serde_json::from_str(control).map_err(json_error)?];
+        let controls = vec![Decode::decode(control).map_err(json_error)?];
         let body = MessageBody::Declare(
             InstanceId::nobody(),
             Declaration { controls, ..Declaration::default() },

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pyo3::prelude::*;
+use unanimity::model::decode::Decode;
 use unanimity::model::notes::RERUN_KEY;
 use unanimity::model::request::CoordinationRequest;
 use unanimity::model::time::Timestamp;
@@ -61,7 +62,7 @@ pub(crate) fn plan_rerun(
     let (children, error) = (children.collect::<PyResult<_>>()?, value_of(error)?);
     let arguments = value_of(arguments)?;
     let planned = py.detach(|| {
-        let (batches, messages) = serde_json::from_str(text).map_err(|it| it.to_string())?;
+        let (batches, messages) = Decode::decode(text).map_err(|it| it.to_string())?;
         let log = RunLog { batches, messages, ..RunLog::default() };
         let original = Original { request: &request, log: &log, error: &error };
         let facts = workflow::facts(original, children)?;

@@ -1,4 +1,4 @@
-"""Connects a bus that is written in Python to the engine's relay, `src/events/relay`.
+"""Connects a bus that is written in Python to the engine's relay, `unanimity::events::relay`.
 
 The relay orders and retries the events. Invariant: each event is settled exactly once, or left
 unsettled when the relay stops.

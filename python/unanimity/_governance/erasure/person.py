@@ -1,6 +1,6 @@
 """The person whose data is being erased: how to find them, and how to name a location without them.
 
-The rules of a search are in `unanimity-core/src/protocol/footprint`.
+The rules of a search are in `crates/unanimity-core/src/protocol/footprint`.
 
 `IdMentions` decides whether an operation is about one of the person's rows or keys. Invariant: a
 short number is certainly an id only where a statement on that table alone binds it to the id

@@ -2,8 +2,8 @@
 
 An activation has jobs, such as the result of a call. The driver delivers them one at a time, and
 responds with the commands that the function has issued.
-`unanimity-core/src/protocol/workflow/boundary.rs` defines this interface. The driver works in
-turns, which are callbacks of the service's event loop, because the function must not be resumed
+`crates/unanimity-core/src/protocol/workflow/boundary.rs` defines this interface. The driver works
+in turns, which are callbacks of the service's event loop, because the function must not be resumed
 from inside a task. Invariant: every activation gets one response.
 """
 

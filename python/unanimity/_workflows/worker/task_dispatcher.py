@@ -1,8 +1,8 @@
 """Represents one workflow in the engine, and receives the requests of its runs' state machines.
 
-`src/participants/workflows.rs` defines the requests. An *activation* resumes the function of a run,
-and goes to the run's `Driver`. A *task* works on one call, and goes to the `CallExecutor`. A
-*token* identifies a run for as long as it is in this process.
+`crates/unanimity-ports/src/participants/workflows.rs` defines the requests. An *activation* resumes
+the function of a run, and goes to the run's `Driver`. A *task* works on one call, and goes to the
+`CallExecutor`. A *token* identifies a run for as long as it is in this process.
 """
 
 from __future__ import annotations

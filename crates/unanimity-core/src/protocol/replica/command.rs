@@ -425,3 +425,5 @@ pub enum Effect {
         instance: InstanceId,
     },
 }
+
+crate::model::decode::decoders!(Entry, Proposal);

@@ -55,7 +55,6 @@ impl Source {
         let beside = ["_test.rs", "/tests.rs", "/test_kit.rs", "/simulated.rs"];
         self.path.starts_with("tests/")
             || self.path.starts_with("benches/")
-            || self.path.starts_with("src/simulated_cluster/")
             || self.path.contains("/tests/")
             || beside.iter().any(|end| self.path.ends_with(end))
     }
@@ -88,7 +87,11 @@ impl Source {
 
 /// The root of the project.
 pub(super) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in a workspace").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("the crate is in `crates`")
+        .to_owned()
 }
 
 fn relative(root: &Path, path: &Path) -> String {
@@ -121,7 +124,7 @@ pub(super) fn files(folders: &[&str], extension: &str) -> Vec<PathBuf> {
 
 /// Every Rust and Python source of the project.
 pub(super) fn sources() -> Vec<Source> {
-    let folders = ["src", "unanimity-core", "tests", "python", "examples", "benches"];
+    let folders = ["src", "crates", "tests", "python", "examples", "benches"];
     let rust = files(&folders, "rs").into_iter().map(|path| (path, Language::Rust));
     let python = files(&folders, "py").into_iter().map(|path| (path, Language::Python));
     rust.chain(python).map(|(path, language)| Source::read(&root(), &path, language)).collect()

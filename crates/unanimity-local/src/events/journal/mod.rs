@@ -28,7 +28,7 @@ pub use self::departure::BusDeparture;
 
 use self::writer::{Queue, Writer};
 use super::EventBusError;
-use super::request::{BusQueue, DurableBus};
+use super::request::{BusQueue, DurableBus, Ending};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system;
@@ -57,7 +57,22 @@ impl Default for JournalBusOptions {
 }
 
 /// A bus in one SQLite file.
-pub type JournalEventBus = DurableBus<Queue>;
+pub struct JournalEventBus {
+    end: Ending,
+    queue: Arc<Queue>,
+}
+
+impl DurableBus for JournalEventBus {
+    type Queue = Queue;
+
+    fn queue(&self) -> &Arc<Queue> {
+        &self.queue
+    }
+
+    fn ending(&self) -> &Ending {
+        &self.end
+    }
+}
 
 impl JournalEventBus {
     /// Opens the bus in the file `path`, creating it if it is missing. Handler timers run on
@@ -95,7 +110,7 @@ impl JournalEventBus {
             unavailable(format!("{error}; this process must be able to start threads"))
         })?;
         let (closing, writer) = (queue.clone(), Mutex::new(Some(spawned)));
-        Ok(Self { queue, end: Arc::new(move || Self::end(&closing, &instances, &writer)) })
+        Ok(Self { queue, end: Ending(Arc::new(move || Self::end(&closing, &instances, &writer))) })
     }
 
     /// Returns the path of a journal's bus file. Version 0.1.0 created it next to a symbolic link

@@ -179,7 +179,7 @@ fn from_log(path: &str, error: &LogError) -> JournalError {
         LogError::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
             "free some space, and writing will resume automatically"
         }
-        _ => {
+        LogError::Io(_) => {
             "check the disk and this process's permissions; the write is retried until it succeeds"
         }
     };
@@ -207,15 +207,4 @@ fn from_sqlite(path: &str, error: &rusqlite::Error) -> JournalError {
         _ => "check the disk",
     };
     JournalError::unavailable(path, format!("{error}; {advice}"))
-}
-
-impl From<DbError> for JournalError {
-    fn from(error: DbError) -> Self {
-        match error {
-            DbError::Open { path, reason } => Self::Open { path, reason },
-            DbError::Foreign { path, reason } => Self::Foreign { path, reason },
-            DbError::Damaged { path, reason } => Self::Damaged { path, reason },
-            DbError::NewerSchema { path, found, known } => Self::NewerSchema { path, found, known },
-        }
-    }
 }

@@ -11,6 +11,7 @@ use super::error::{Result, StorageError};
 use super::outline::{Outline, outline};
 use crate::base::clock::now;
 use crate::journal::Append;
+use crate::model::decode::Decode;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -117,7 +118,7 @@ fn split(payload: &[u8]) -> Result<(u32, Timestamp, CoordinationId, &[u8]), Stri
 }
 
 fn record(packed: &[u8]) -> Result<Record, String> {
-    serde_json::from_slice(&detached::unpack(packed)?).map_err(|error| error.to_string())
+    Record::decode_bytes(&detached::unpack(packed)?).map_err(|error| error.to_string())
 }
 
 /// Copies a record of an open coordination to `journal_log`, in the caller's transaction. An

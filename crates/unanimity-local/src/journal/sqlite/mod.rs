@@ -29,11 +29,11 @@ mod doorbell;
 mod error;
 mod log;
 mod long_records;
-mod options;
 mod outline;
 mod packed;
 mod queue;
-pub(super) mod read_only;
+#[doc(hidden)]
+pub mod read_only;
 mod runs;
 mod serve;
 mod serve_streams;
@@ -59,10 +59,10 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionBehavior};
 
-pub use self::options::JournalOptions;
 pub use self::tables::scattered_ids::make_operations_view;
 pub use self::transfer::backup::revive;
 pub use self::transfer::departure::Departure;
+pub use unanimity_ports::journal::JournalOptions;
 
 use self::committer::Committer;
 use self::deliveries::Deliveries;

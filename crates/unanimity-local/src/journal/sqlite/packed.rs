@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::journal::StoredCoordination;
+use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::operation::Operation;
@@ -199,7 +200,7 @@ impl Pack for RunStatus {
     }
 
     fn unpack(left: &mut &[u8]) -> Option<Self> {
-        serde_json::from_slice(unpack_bytes(left)?).ok()
+        Self::decode_bytes(unpack_bytes(left)?).ok()
     }
 }
 

@@ -33,12 +33,6 @@ pub(crate) type Job = Box<dyn FnOnce(&Connection) + Send>;
 /// explains why there is none.
 pub(crate) type Request = Box<dyn FnOnce(Result<&mut Writer, JournalError>) + Send>;
 
-impl queue::Request for Request {
-    fn fail(self, error: JournalError) {
-        self(Err(error));
-    }
-}
-
 /// Builds a request that `serve` handles on the writer.
 pub(crate) fn request<T: 'static>(
     reply: JournalReply<T>,

@@ -75,7 +75,7 @@ fn cluster(connection: &Connection) -> Result<ClusterId> {
 }
 
 /// A journal that is open only for reading.
-pub(in crate::journal) struct ReadOnlyJournal {
+pub struct ReadOnlyJournal {
     file: PathBuf,
     /// For display.
     path: String,
@@ -89,10 +89,7 @@ pub(in crate::journal) struct ReadOnlyJournal {
 
 impl ReadOnlyJournal {
     /// Opens a journal file.
-    pub(in crate::journal) fn open(
-        location: &OsStr,
-        options: &JournalOptions,
-    ) -> Result<Self, JournalError> {
+    pub fn open(location: &OsStr, options: &JournalOptions) -> Result<Self, JournalError> {
         let ResolvedLocation { location, path, .. } = ResolvedLocation::of(location)?;
         let Location::File(file) = location else {
             return Err(JournalError::open(&path, "it is in memory"));

@@ -14,9 +14,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use super::JournalOptions;
 use super::deliveries::Deliveries;
 use super::error::{Result, StorageError};
-use super::options::JournalOptions;
 use super::queue::{Queue, Request, Work};
 use super::serve::{Maintenance, Removal};
 use super::tables::query::Reader;

@@ -14,6 +14,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tempfile::TempDir;
 
+use crate::base::reply::Reply;
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::step::{StepAnswer, Work};
+use crate::model::value::Value;
+use crate::participants::files::FileStore;
 use crate::participants::test_kit::{
     Random, abort, answer, attach, commit, delete, delivery, prepare, prepare_call, put, step,
     step_call,

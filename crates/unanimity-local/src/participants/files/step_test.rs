@@ -11,10 +11,14 @@ use std::thread;
 
 use tempfile::TempDir;
 
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::step::StepAnswer;
+use crate::model::step::Work;
+use crate::model::value::Value;
+use crate::participants::files::FileStore;
 use crate::participants::test_kit::{
     abort, attach, commit, delete, failed, map, passing, prepare, put, step, with_compensation,
 };
-use crate::participants::*;
 
 use Work::{Compensate, Execute};
 

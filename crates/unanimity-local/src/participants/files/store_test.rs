@@ -9,6 +9,11 @@ use std::path::PathBuf;
 
 use tempfile::TempDir;
 
+use crate::model::ids::ClusterId;
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::step::{StepAnswer, Work};
+use crate::model::value::Value;
+use crate::participants::files::FileStore;
 use crate::participants::test_kit::{
     Random, abort, answer, attach, check_exists, check_value, commit, delete, id,
     is_already_prepared, listed, map, prepare, prepare_call, put, refused, send, step, store_name,

@@ -2,9 +2,17 @@
 //!
 //! The barrier rules, which all stores share, are tested in `step_test.rs`.
 
+use std::time::Duration;
+
 use rusqlite::Connection;
 use tempfile::TempDir;
 
+use crate::model::ids::CoordinationId;
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::step::StepAnswer;
+use crate::model::step::Work;
+use crate::model::value::Value;
+use crate::participants::sqlite::SqliteStore;
 use crate::participants::test_kit::{
     abort, answer, attach, failed, map, passing, prepare, send, statement, step, step_call, wait,
 };

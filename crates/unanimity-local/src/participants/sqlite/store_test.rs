@@ -9,6 +9,10 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use tempfile::TempDir;
 
+use crate::model::ids::{ClusterId, StoreName};
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::value::Value;
+use crate::participants::sqlite::SqliteStore;
 use crate::participants::test_kit::{
     Random, STORE, abort, answer, attach, cluster, commit, delivery, id, is_already_prepared,
     listed, map, prepare, prepare_call, refused, send, store_name, wait,

@@ -53,7 +53,7 @@ use super::last_resource::LastResourceUse;
 use super::outbox::OutboxSink;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
-use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
+use super::{EndedCoordination, Participant, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<MySql>;
 type Pool = super::sql::Pool<MySql>;
@@ -113,6 +113,12 @@ impl MySqlStore {
         }
         self
     }
+
+    /// Converts the store to a trait object here, so that the caller does not compile its methods.
+    #[inline(never)]
+    pub fn into_participant(self) -> Arc<dyn Participant> {
+        Arc::new(self)
+    }
 }
 
 impl SqlParticipant for MySqlStore {
@@ -135,7 +141,8 @@ impl Drop for MySqlStore {
 
 /// The dialect of MySQL and MariaDB.
 #[derive(Default)]
-pub(super) struct MySql {
+#[doc(hidden)]
+pub struct MySql {
     /// The connections that hold a prepared transaction, keyed by xid.
     prepared: Mutex<HashMap<String, Lease>>,
     engines: TablesWithoutXa,

@@ -37,14 +37,14 @@ const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('time_zo
      SELECT 'init_connect', @@init_connect";
 
 /// Opens a store's connections.
-pub(crate) struct MySqlConnector {
+pub struct MySqlConnector {
     pub(crate) server: Server,
     /// Describes the store in messages.
     pub(crate) store: String,
 }
 
 /// A connection.
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) conn: Conn,
     /// The name of the lock that the connection holds.
     pub(crate) name: String,

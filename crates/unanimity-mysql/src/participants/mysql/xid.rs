@@ -20,7 +20,7 @@ const HASHED: u64 = PLAIN + 1;
 
 /// Builds the xids for one store of one journal.
 #[derive(Debug)]
-pub(crate) struct Xids {
+pub struct Xids {
     branch: String,
 }
 

@@ -6,22 +6,22 @@
 use percent_encoding::percent_decode_str;
 
 /// The format that error messages recommend.
-pub(super) const FORM: &str = "postgresql://user:password@host:5432/database";
+pub const FORM: &str = "postgresql://user:password@host:5432/database";
 
 /// The error for a host that cannot be parsed.
-pub(super) const MANY_COLONS: &str = "has a host with more than one colon; write an IPv6 address \
+pub const MANY_COLONS: &str = "has a host with more than one colon; write an IPv6 address \
     as [::1]:5432, and percent-encode any special characters in the password";
 
 /// A setting, as the user wrote it.
-pub(super) struct Setting {
-    pub(super) name: String,
-    pub(super) value: String,
+pub struct Setting {
+    pub name: String,
+    pub value: String,
     /// Whether the name could be part of an unquoted password.
-    pub(super) may_be_password: bool,
+    pub may_be_password: bool,
 }
 
 impl Setting {
-    pub(super) fn new(name: impl Into<String>, value: impl Into<String>) -> Self {
+    pub fn new(name: impl Into<String>, value: impl Into<String>) -> Self {
         Self { name: name.into(), value: value.into(), may_be_password: false }
     }
 }
@@ -34,7 +34,7 @@ fn mark_possible_password_parts(pairs: &mut [Setting]) {
 
 /// Whether a string is a PostgreSQL URL: either libpq's form, or the `SQLAlchemy` form that
 /// includes a driver name.
-pub(super) fn is_url(text: &str) -> bool {
+pub fn is_url(text: &str) -> bool {
     after_scheme(text.trim_start()).is_some()
 }
 
@@ -46,7 +46,7 @@ fn after_scheme(text: &str) -> Option<&str> {
 }
 
 /// Parses a connection string into its settings, in order.
-pub(super) fn pairs(text: &str) -> Result<Vec<Setting>, String> {
+pub fn pairs(text: &str) -> Result<Vec<Setting>, String> {
     let text = text.trim();
     if let Some(rest) = after_scheme(text) {
         return url(rest);

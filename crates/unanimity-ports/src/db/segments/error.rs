@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// Why a log operation failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LogError {
     /// An I/O error. A retry may succeed.
     #[error("{0}")]

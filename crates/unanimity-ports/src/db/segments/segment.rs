@@ -109,7 +109,6 @@ impl Segment {
     pub(super) fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         #[cfg(test)]
         faults::injected::tear(&self.file, at, bytes)?;
-        #[cfg(test)]
         if let Some(written) = crate::base::simulated::write(&self.file, at, bytes) {
             return written;
         }
@@ -118,7 +117,6 @@ impl Segment {
 
     pub(super) fn sync(&self) -> io::Result<()> {
         faults::check()?;
-        #[cfg(test)]
         if let Some(synced) = crate::base::simulated::sync(&self.file) {
             return synced;
         }

@@ -23,11 +23,13 @@
 //! SQLite. Only PostgreSQL notifies; the others are polled.
 
 mod batch;
-pub(super) mod table;
+#[doc(hidden)]
+pub mod table;
 mod worker;
 
 pub use self::worker::Outbox;
-pub(super) use self::worker::ServedOutbox;
+#[doc(hidden)]
+pub use self::worker::ServedOutbox;
 
 use std::sync::Arc;
 

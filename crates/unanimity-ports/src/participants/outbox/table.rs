@@ -20,23 +20,21 @@ use crate::model::request::{CoordinationRequest, RequestParts};
 use crate::model::value::Value;
 
 /// The number of rows that a session claims at a time.
-pub(in crate::participants) const BATCH_SIZE: u16 = 100;
+pub const BATCH_SIZE: u16 = 100;
 
 /// The maximum delay before new rows are noticed and postponed rows are resubmitted.
-pub(in crate::participants) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The prefix of the reason in a row that is still being retried.
-pub(in crate::participants) const WAITING: &str = "waits: ";
+pub const WAITING: &str = "waits: ";
 
 /// Selects the ids and reasons of rows that are waiting, then of rejected ones, in every dialect.
-pub(in crate::participants) const SELECT_WAITING: &str = "SELECT id, refused \
+pub const SELECT_WAITING: &str = "SELECT id, refused \
      FROM unanimity_outbox WHERE refused IS NOT NULL \
      ORDER BY refused LIKE 'waits: %' DESC, position LIMIT 100";
 
 /// A session for claiming rows. Its claims are released when it ends.
-pub(in crate::participants) trait OutboxSession:
-    Send + Sized + 'static
-{
+pub trait OutboxSession: Send + Sized + 'static {
     /// The database that holds the outbox.
     type Database: Send + Sync + 'static;
 
@@ -76,7 +74,7 @@ pub(in crate::participants) trait OutboxSession:
 
 /// Selects the rows to claim. Store names are given as a JSON array.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::participants) enum RowFilter<'a> {
+pub enum RowFilter<'a> {
     /// Rows after this position whose stores are all in `stores`, or all rows if that is `None`.
     /// Excludes rejected rows, and those in `claimed`, whose keys the worker knows.
     Next { after: i64, stores: Option<&'a str>, claimed: &'a [i64], reads_skipped: bool },
@@ -86,42 +84,42 @@ pub(in crate::participants) enum RowFilter<'a> {
 
 /// The rows that a session has claimed.
 #[derive(Debug, Default)]
-pub(in crate::participants) struct ClaimedRows {
-    pub(in crate::participants) rows: Vec<OutboxRow>,
+pub struct ClaimedRows {
+    pub rows: Vec<OutboxRow>,
     /// The other rows before the last of those, in order, at least if they have one of the stores.
     /// They belong to other sessions, need other stores, or committed after the scan passed them.
-    pub(in crate::participants) skipped: Vec<OutboxRow>,
+    pub skipped: Vec<OutboxRow>,
     /// The position after which there may be more rows, or `None` at the end of the table.
-    pub(in crate::participants) next: Option<i64>,
+    pub next: Option<i64>,
 }
 
 /// The outcomes of a set of claimed rows.
 #[derive(Clone, Debug, Default)]
-pub(in crate::participants) struct Settlement {
+pub struct Settlement {
     /// Rows to delete.
-    pub(in crate::participants) accepted: Vec<i64>,
+    pub accepted: Vec<i64>,
     /// Rows that stay in the table, each with a human-readable reason.
-    pub(in crate::participants) explained: Vec<(i64, String)>,
+    pub explained: Vec<(i64, String)>,
     /// Rows that stay claimed after this batch.
-    pub(in crate::participants) kept: Vec<i64>,
+    pub kept: Vec<i64>,
     /// Rows to release. This lists every row of the batch that is not in `kept`, including accepted
     /// ones.
-    pub(in crate::participants) released: Vec<i64>,
+    pub released: Vec<i64>,
 }
 
 /// An outbox row. JSON columns hold their raw, unparsed text.
 #[derive(Debug, Default)]
-pub(in crate::participants) struct OutboxRow {
-    pub(in crate::participants) position: i64,
-    pub(in crate::participants) id: String,
-    pub(in crate::participants) kind: String,
-    pub(in crate::participants) stores: String,
-    pub(in crate::participants) operations: String,
-    pub(in crate::participants) timeout_seconds: f64,
-    pub(in crate::participants) consistency: String,
-    pub(in crate::participants) metadata: String,
+pub struct OutboxRow {
+    pub position: i64,
+    pub id: String,
+    pub kind: String,
+    pub stores: String,
+    pub operations: String,
+    pub timeout_seconds: f64,
+    pub consistency: String,
+    pub metadata: String,
     /// Whether the row has been waiting for several seconds without a recorded reason.
-    pub(in crate::participants) is_overdue: bool,
+    pub is_overdue: bool,
 }
 
 impl OutboxRow {

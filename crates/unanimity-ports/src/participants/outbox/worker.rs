@@ -63,7 +63,7 @@ pub struct Outbox {
 
 impl Outbox {
     /// Serves the outbox of a database on a runtime. `names` are those of its store and location.
-    pub(in crate::participants) fn serve<S: OutboxSession>(
+    pub fn serve<S: OutboxSession>(
         handle: &Handle,
         database: S::Database,
         names: [&str; 2],
@@ -87,14 +87,15 @@ impl Outbox {
 
 /// A store's optional outbox, which is served while the store is attached to a service.
 #[derive(Default)]
-pub(in crate::participants) struct ServedOutbox {
-    pub(in crate::participants) is_wanted: bool,
+pub struct ServedOutbox {
+    /// Whether the user has enabled the outbox.
+    pub is_wanted: bool,
     served: Mutex<Option<Outbox>>,
 }
 
 impl ServedOutbox {
     /// Starts serving the outbox, if it is enabled.
-    pub(in crate::participants) fn start(&self, serve: impl FnOnce() -> Outbox) {
+    pub fn start(&self, serve: impl FnOnce() -> Outbox) {
         if self.is_wanted {
             let served = serve();
             *lock(&self.served) = Some(served);
@@ -102,13 +103,13 @@ impl ServedOutbox {
     }
 
     /// Stops serving the outbox. The task exits once its handle is dropped.
-    pub(in crate::participants) fn stop(&self) {
+    pub fn stop(&self) {
         drop(lock(&self.served).take());
     }
 
     /// Like `stop`, but also waits for the task to exit, unless called on a runtime thread that the
     /// task may need.
-    pub(in crate::participants) fn close(&self, handle: &Handle) {
+    pub fn close(&self, handle: &Handle) {
         let served = lock(&self.served).take();
         if let Some(outbox) = served
             && Handle::try_current().is_err()

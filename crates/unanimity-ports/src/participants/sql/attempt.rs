@@ -37,7 +37,7 @@ const FULL_BACKOFF: Delays =
 
 /// Why a coordination's statements were neither prepared nor committed.
 #[derive(Debug)]
-pub(crate) enum AttemptError {
+pub enum AttemptError {
     /// Nothing was kept.
     Refused(String),
     /// Nothing was kept, because an earlier attempt left a marker or a decision row.
@@ -60,14 +60,14 @@ pub(crate) enum AttemptError {
 
 impl AttemptError {
     /// Converts a rejection to [`AttemptError::Blocked`] if a shortened lock wait caused it.
-    pub(crate) fn or_blocked(self, is_short_wait_timeout: bool) -> Self {
+    pub fn or_blocked(self, is_short_wait_timeout: bool) -> Self {
         match self {
             Self::Refused(reason) if is_short_wait_timeout => Self::Blocked(reason),
             error => error,
         }
     }
 
-    pub(crate) fn reason(self) -> String {
+    pub fn reason(self) -> String {
         match self {
             Self::AlreadyFinished => ALREADY_FINISHED.to_owned(),
             Self::Refused(reason)
@@ -82,15 +82,15 @@ impl AttemptError {
 }
 
 /// One attempt to run a coordination's statements.
-pub(crate) struct Attempt<'a, D: Dialect> {
-    pub(crate) store: &'a Store<D>,
-    pub(crate) scope: &'a Scope<D::Names>,
-    pub(crate) call: &'a PrepareCall,
-    pub(crate) statements: &'a [Statement<'a>],
+pub struct Attempt<'a, D: Dialect> {
+    pub store: &'a Store<D>,
+    pub scope: &'a Scope<D::Names>,
+    pub call: &'a PrepareCall,
+    pub statements: &'a [Statement<'a>],
     /// Nothing is sent after this time.
-    pub(crate) deadline: Instant,
+    pub deadline: Instant,
     /// Whether each statement is described only after the preceding ones have run.
-    pub(crate) is_sequential: bool,
+    pub is_sequential: bool,
     guard: &'a PrepareGuard,
 }
 
@@ -194,12 +194,12 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
 
 impl<D: Dialect> Attempt<'_, D> {
     /// The time remaining until the deadline.
-    pub(crate) fn left(&self) -> Duration {
+    pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// The time since the attempt started.
-    pub(crate) fn elapsed(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.call.timeout.min(TIMEOUT_MAX).saturating_sub(self.left())
     }
 
@@ -297,7 +297,7 @@ impl<D: Dialect> Attempt<'_, D> {
     }
 
     /// Waits until the deadline, or until an abort cancels the prepare.
-    pub(crate) async fn cancelled_or_expired(&self) {
+    pub async fn cancelled_or_expired(&self) {
         tokio::select! {
             () = self.guard.cancelled() => {}
             () = sleep_until(self.deadline) => {}

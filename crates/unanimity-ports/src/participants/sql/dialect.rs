@@ -21,7 +21,7 @@ use super::step::{StepAttempt, StepError};
 use super::{Attempt, AttemptError, Lease, Scope, Store};
 
 /// An SQL dialect, together with the state that one store keeps for its server.
-pub(crate) trait Dialect:
+pub trait Dialect:
     DeliveryDialect<Self> + StepDialect<Self> + Sized + Send + Sync + 'static
 {
     type Connector: Connector;
@@ -174,7 +174,7 @@ pub(crate) trait Dialect:
 }
 
 /// The part of the dialect `D` that finds and finishes prepared transactions.
-pub(crate) trait DeliveryDialect<D: Dialect> {
+pub trait DeliveryDialect<D: Dialect> {
     /// Whether the marker shows that an id was committed.
     fn has_committed(
         store: &Store<D>,
@@ -198,7 +198,7 @@ pub(crate) trait DeliveryDialect<D: Dialect> {
 }
 
 /// The part of the dialect `D` that runs the transaction of a step.
-pub(crate) trait StepDialect<D: Dialect> {
+pub trait StepDialect<D: Dialect> {
     /// The state that a step's transaction reads at the start and needs for its commit.
     type StepStart: Send + Sync;
 
@@ -234,10 +234,10 @@ pub(crate) trait StepDialect<D: Dialect> {
 }
 
 /// Why a query has failed.
-pub(crate) struct QueryError {
-    pub(crate) reason: String,
+pub struct QueryError {
+    pub reason: String,
     /// Whether the connection broke, which is an outage even if the server is back already.
-    pub(crate) is_lost: bool,
+    pub is_lost: bool,
 }
 
 impl From<String> for QueryError {

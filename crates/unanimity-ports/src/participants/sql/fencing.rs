@@ -13,7 +13,7 @@ use crate::protocol::token_floor::TokenFloor;
 
 /// Returns the keys of the tokens that conflict with these locks. They are sorted bytewise, as in
 /// the database, so that rows are always locked in the same order.
-pub(crate) fn conflicting_keys(fences: &[Fence]) -> BTreeSet<(&ResourceId, &'static str)> {
+pub fn conflicting_keys(fences: &[Fence]) -> BTreeSet<(&ResourceId, &'static str)> {
     let all = fences.iter().flat_map(|fence| {
         let modes = LockMode::ALL.into_iter().filter(|mode| !fence.mode.is_compatible_with(*mode));
         modes.map(|mode| (&fence.resource, mode.as_str()))
@@ -23,10 +23,7 @@ pub(crate) fn conflicting_keys(fences: &[Fence]) -> BTreeSet<(&ResourceId, &'sta
 
 /// Checks locks against table rows of resource, mode and token. An error is the reason for
 /// rejecting the transaction.
-pub(crate) fn check(
-    fences: &[Fence],
-    rows: impl Iterator<Item = [String; 3]>,
-) -> Result<(), String> {
+pub fn check(fences: &[Fence], rows: impl Iterator<Item = [String; 3]>) -> Result<(), String> {
     let mut remembered: BTreeMap<ResourceId, HighestTokens> = BTreeMap::new();
     for [resource, mode, token] in rows {
         let read = (ResourceId::new(&resource), LockMode::parse(&mode), token.parse());
@@ -43,12 +40,12 @@ pub(crate) fn check(
 }
 
 /// The first string that sorts after all those with a prefix, which must end with a slash.
-pub(crate) fn end_of(prefix: &str) -> String {
+pub fn end_of(prefix: &str) -> String {
     format!("{}0", prefix.strip_suffix('/').unwrap_or(prefix))
 }
 
 /// Returns SQL for [`TokenFloor::limit`], on a table with a row for each mode of a resource.
-pub(crate) fn limit_of(floor: &TokenFloor, literal: fn(&str) -> String) -> String {
+pub fn limit_of(floor: &TokenFloor, literal: fn(&str) -> String) -> String {
     format!(
         "SELECT min(token) FROM unanimity_fencing_tokens \
          WHERE mode = 'exclusive' AND resource >= {} AND resource < {}",
@@ -58,7 +55,7 @@ pub(crate) fn limit_of(floor: &TokenFloor, literal: fn(&str) -> String) -> Strin
 }
 
 /// Returns the SQL conditions for the rows of a store's keys, and for those of its floors.
-pub(crate) fn rows_of_store(floor: &TokenFloor, literal: fn(&str) -> String) -> [String; 2] {
+pub fn rows_of_store(floor: &TokenFloor, literal: fn(&str) -> String) -> [String; 2] {
     [floor.keys.clone(), floor.floors()].map(|prefix| {
         format!("resource >= {} AND resource < {}", literal(&prefix), literal(&end_of(&prefix)))
     })
@@ -66,7 +63,7 @@ pub(crate) fn rows_of_store(floor: &TokenFloor, literal: fn(&str) -> String) -> 
 
 /// Explains why the tokens could not be checked. `has_waited` means that a wait for a row lock
 /// ended with the server's timeout, or was cancelled at our deadline.
-pub(crate) fn describe_failure(cause: &str, has_waited: bool) -> String {
+pub fn describe_failure(cause: &str, has_waited: bool) -> String {
     if has_waited {
         return format!(
             "timed out waiting for a transaction prepared in this store by an earlier holder \

@@ -8,17 +8,17 @@ use std::time::Duration;
 use crate::model::sql::{Kind, Syntax, Token, tokens};
 
 /// How long a store relies on a search of the database's stored code for such functions.
-pub(crate) const CATALOG_AGE_MAX: Duration = Duration::from_secs(60);
+pub const CATALOG_AGE_MAX: Duration = Duration::from_secs(60);
 
 const FUNCTIONS: [&str; 4] = ["currval", "lastval", "last_insert_id", "last_insert_rowid"];
 
 /// Whether a statement may read a generated id. Strings count, because a `DO` block is one.
-pub(crate) fn may_read(statement: &str) -> bool {
+pub fn may_read(statement: &str) -> bool {
     FUNCTIONS.iter().any(|name| contains(statement, name))
 }
 
 /// Whether a name in a statement ends with a word, in any case. It is cheaper than tokens.
-pub(crate) fn contains(statement: &str, word: &str) -> bool {
+pub fn contains(statement: &str, word: &str) -> bool {
     let bytes = statement.as_bytes();
     let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
     bytes.windows(word.len()).enumerate().any(|(at, part)| {
@@ -28,7 +28,7 @@ pub(crate) fn contains(statement: &str, word: &str) -> bool {
 }
 
 /// Returns why a query outside of a transaction cannot run, if it reads a generated id.
-pub(crate) fn query_refusal(statement: &str, syntax: Syntax) -> Option<String> {
+pub fn query_refusal(statement: &str, syntax: Syntax) -> Option<String> {
     let all: Vec<Token<'_>> = may_read(statement).then(|| tokens(statement, syntax).collect())?;
     let is_call = |pair: &&[Token<'_>]| {
         pair[0].kind == Kind::Word && pair[0].is(&FUNCTIONS) && pair[1].is(&["("])

@@ -9,7 +9,7 @@ use crate::participants::parameters;
 use super::placeholders::placeholders;
 
 /// Returns why the parameters cannot be meant for this statement, if that is so.
-pub(crate) fn refusal(
+pub fn refusal(
     statement: &str,
     values: &[Value],
     many: Option<bool>,
@@ -104,7 +104,7 @@ fn collection_in_list(
 }
 
 /// How to pass a list to IN in a database without arrays.
-pub(crate) const ONE_PER_ITEM: &str =
+pub const ONE_PER_ITEM: &str =
     "write one placeholder for each item, as in IN (?, ?, ?), and pass the items separately";
 
 fn is_collection(value: &Value) -> bool {
@@ -112,6 +112,6 @@ fn is_collection(value: &Value) -> bool {
 }
 
 /// Whether a value is a numpy array.
-pub(crate) fn is_array(value: &Value) -> bool {
+pub fn is_array(value: &Value) -> bool {
     matches!(value, Value::Typed(typed) if typed.name() == "ndarray")
 }

@@ -11,17 +11,17 @@ mod attempt;
 mod cancellation;
 mod decision_row;
 mod dialect;
-pub(super) mod fencing;
-pub(super) mod generated_ids;
-pub(super) mod habits;
+pub mod fencing;
+pub mod generated_ids;
+pub mod habits;
 mod in_flight;
 mod marker_gc;
-pub(super) mod placeholders;
-pub(super) mod pool;
-pub(super) mod reader;
+pub mod placeholders;
+pub mod pool;
+pub mod reader;
 mod snapshot;
-pub(super) mod statement;
-pub(super) mod step;
+pub mod statement;
+pub mod step;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -46,8 +46,8 @@ use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
 use crate::protocol::token_floor::TokenFloor;
 
-pub(super) use self::attempt::{Attempt, AttemptError};
-pub(super) use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
+pub use self::attempt::{Attempt, AttemptError};
+pub use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
@@ -60,8 +60,8 @@ use super::{
     ParticipantError, PrepareCall, RowSnapshot, Rows, StoreReply, barrier, failpoints_of,
 };
 
-pub(super) type Pool<D> = pool::Pool<<D as Dialect>::Connector>;
-pub(super) type Lease<D> = pool::Lease<<D as Dialect>::Connector>;
+pub type Pool<D> = pool::Pool<<D as Dialect>::Connector>;
+pub type Lease<D> = pool::Lease<<D as Dialect>::Connector>;
 
 /// The timeout for calls that do not specify one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,24 +74,24 @@ const CREATED: &str = "created by unanimity at ";
 
 /// The journal and store name under which a service has attached a store.
 #[derive(Debug)]
-pub(super) struct Scope<N> {
-    pub(super) cluster: ClusterId,
-    pub(super) store: StoreName,
+pub struct Scope<N> {
+    pub cluster: ClusterId,
+    pub store: StoreName,
     /// Generates the names of the store's transactions on the server.
-    pub(super) names: N,
+    pub names: N,
 }
 
 /// A store backed by an SQL server.
-pub(super) struct Store<D: Dialect> {
-    pub(super) dialect: D,
-    pub(super) pool: Arc<Pool<D>>,
-    pub(super) handle: Handle,
-    pub(super) outbox: ServedOutbox,
+pub struct Store<D: Dialect> {
+    pub dialect: D,
+    pub pool: Arc<Pool<D>>,
+    pub handle: Handle,
+    pub outbox: ServedOutbox,
     scope: Mutex<Option<Arc<Scope<D::Names>>>>,
     /// Why the store could not be attached.
     attach_error: Mutex<String>,
     /// When the store's tables were created, if that was recorded.
-    pub(super) created_at: Mutex<Option<Timestamp>>,
+    pub created_at: Mutex<Option<Timestamp>>,
     prepares: Arc<PreparesInFlight>,
     markers: MarkerGc,
     /// Counts steps, in order to purge expired barrier rows periodically.
@@ -99,7 +99,7 @@ pub(super) struct Store<D: Dialect> {
 }
 
 /// A participant that delegates its work to a [`Store`].
-pub(super) trait SqlParticipant: Send + Sync {
+pub trait SqlParticipant: Send + Sync {
     type Dialect: Dialect;
 
     fn store(&self) -> &Arc<Store<Self::Dialect>>;
@@ -109,17 +109,17 @@ pub(super) trait SqlParticipant: Send + Sync {
 }
 
 /// Returns the first bytes of a string's hash in hexadecimal, for names with a length limit.
-pub(super) fn hash(text: &str, bytes: usize) -> String {
+pub fn hash(text: &str, bytes: usize) -> String {
     hex(&Sha256::digest(text.as_bytes())[..bytes])
 }
 
 /// Returns the table comment that records when our tables were created.
-pub(super) fn creation_note() -> String {
+pub fn creation_note() -> String {
     format!("{CREATED}{}", now().0)
 }
 
 /// Parses a comment written by [`creation_note`].
-pub(super) fn created_at(comment: &str) -> Option<Timestamp> {
+pub fn created_at(comment: &str) -> Option<Timestamp> {
     comment.strip_prefix(CREATED)?.parse().ok().map(Timestamp)
 }
 
@@ -133,7 +133,7 @@ async fn with_default_timeout<T>(
 
 impl<D: Dialect> Store<D> {
     /// Creates a store whose tasks run on `handle`'s runtime. Does not connect yet.
-    pub(super) fn new(dialect: D, pool: Pool<D>, handle: Handle) -> Arc<Self> {
+    pub fn new(dialect: D, pool: Pool<D>, handle: Handle) -> Arc<Self> {
         Arc::new(Self {
             dialect,
             pool: Arc::new(pool),
@@ -149,12 +149,12 @@ impl<D: Dialect> Store<D> {
     }
 
     /// Describes the store in messages.
-    pub(super) fn label(&self) -> &str {
+    pub fn label(&self) -> &str {
         self.pool.connector.store()
     }
 
     /// Describes the server in messages.
-    pub(super) fn server(&self) -> &str {
+    pub fn server(&self) -> &str {
         self.pool.connector.server()
     }
 

@@ -5,12 +5,12 @@
 
 use std::ops::Range;
 
-pub(crate) use crate::model::sql::Syntax;
+pub use crate::model::sql::Syntax;
 use crate::model::sql::{Kind, Token, tokens};
 
 /// How a statement uses a placeholder.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Usage {
+pub enum Usage {
     /// `$1::date`, or `CAST($1 AS date)`.
     Cast,
     /// Written to a column, concatenated, or used as a limit or an offset.
@@ -30,14 +30,14 @@ pub(crate) enum Usage {
 
 /// One occurrence of a placeholder.
 #[derive(Debug)]
-pub(crate) struct Placeholder {
+pub struct Placeholder {
     /// The index of its parameter.
-    pub(crate) index: usize,
+    pub index: usize,
     /// Its position in the statement.
-    pub(crate) span: Range<usize>,
-    pub(crate) usage: Usage,
+    pub span: Range<usize>,
+    pub usage: Usage,
     /// Whether it is the entire list of `IN`.
-    pub(crate) is_only_item: bool,
+    pub is_only_item: bool,
 }
 
 /// Whether a token can be the name of a column.
@@ -71,7 +71,7 @@ enum Clause {
 }
 
 /// Returns the placeholders of a statement, in order.
-pub(crate) fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
+pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
     let tokens: Vec<Token<'_>> = tokens(statement, syntax).collect();
     let mut frame = Frame { items: Usage::Other, clause: Clause::Other };
     let (mut outer, mut found, mut numbering) = (Vec::new(), Vec::new(), Numbering::default());

@@ -39,7 +39,7 @@ const BORROWED_IDLE_MAX: Duration = Duration::from_millis(250);
 
 /// What a connection is leased for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     /// Prepares and reads.
     Work,
     /// Commits, aborts and other calls that must not be starved.
@@ -47,7 +47,7 @@ pub(crate) enum Purpose {
 }
 
 /// Opens the connections of a pool.
-pub(crate) trait Connector: Send + Sync + 'static {
+pub trait Connector: Send + Sync + 'static {
     /// A connection and its cached state.
     type Session: Send + 'static;
 
@@ -93,8 +93,8 @@ struct Idle<T> {
 }
 
 /// A connection pool.
-pub(crate) struct Pool<S: Connector> {
-    pub(crate) connector: S,
+pub struct Pool<S: Connector> {
+    pub connector: S,
     min: usize,
     max: usize,
     idle: Mutex<Vec<Idle<S::Session>>>,
@@ -111,14 +111,14 @@ pub(crate) struct Pool<S: Connector> {
     undecided: Mutex<HashMap<CoordinationId, Instant>>,
     /// Held while a blocked transaction is repeated, so that such transactions cannot fill a
     /// pooler, which the commit that they wait for needs too.
-    pub(crate) retry_turn: tokio::sync::Mutex<()>,
+    pub retry_turn: tokio::sync::Mutex<()>,
     /// When the server last had no room for a connection, and its error.
     rejection: Mutex<Option<(Instant, String)>>,
 }
 
 impl<S: Connector> Pool<S> {
     /// Does not connect yet. `max` must be at least 2.
-    pub(crate) fn new(connector: S, min: usize, max: usize) -> Self {
+    pub fn new(connector: S, min: usize, max: usize) -> Self {
         let reserved = (max / 4).max(1);
         Self {
             connector,
@@ -139,7 +139,7 @@ impl<S: Connector> Pool<S> {
     }
 
     /// Leases a connection, waiting for one if necessary.
-    pub(crate) async fn lease(self: &Arc<Self>, purpose: Purpose) -> Result<Lease<S>, String> {
+    pub async fn lease(self: &Arc<Self>, purpose: Purpose) -> Result<Lease<S>, String> {
         let mut permits = Vec::with_capacity(2);
         let work = (purpose == Purpose::Work).then_some(&self.work);
         for semaphore in work.into_iter().chain([&self.all]) {
@@ -215,12 +215,12 @@ impl<S: Connector> Pool<S> {
     }
 
     /// The server's error, if it has recently had no room for a connection.
-    pub(crate) fn shortage(&self) -> Option<String> {
+    pub fn shortage(&self) -> Option<String> {
         self.rejection_within(OPEN_WAIT)
     }
 
     /// Opens a connection outside the pool, for long-running use. It is closed afterwards.
-    pub(crate) async fn lease_dedicated(self: &Arc<Self>) -> Result<Lease<S>, String> {
+    pub async fn lease_dedicated(self: &Arc<Self>) -> Result<Lease<S>, String> {
         self.check_open()?;
         let (pool, session) = (self.clone(), Some(self.connector.open().await?));
         Ok(Lease {
@@ -238,7 +238,7 @@ impl<S: Connector> Pool<S> {
     }
 
     /// Opens the minimum number of connections, so that the first calls do not have to.
-    pub(crate) async fn warm(&self) -> Result<(), String> {
+    pub async fn warm(&self) -> Result<(), String> {
         self.is_closed.store(false, Ordering::Release);
         let missing = self.min.max(1).saturating_sub(lock(&self.idle).len());
         for _ in 0..missing {
@@ -249,29 +249,29 @@ impl<S: Connector> Pool<S> {
     }
 
     /// Closes idle connections. Those in use are closed when they are returned.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.drop_idle();
     }
 
     /// Closes idle connections, for example after a server restart.
-    pub(crate) fn drop_idle(&self) {
+    pub fn drop_idle(&self) {
         let idle = std::mem::take(&mut *lock(&self.idle));
         drop(idle);
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
 
     /// Keeps an open connection for the decision of a prepared transaction, because the server may
     /// admit no other. Call this before the transaction's lease ends.
-    pub(crate) fn reserve(&self, id: &CoordinationId) {
+    pub fn reserve(&self, id: &CoordinationId) {
         lock(&self.undecided).insert(id.clone(), Instant::now());
     }
 
     /// Ends the effect of [`Self::reserve`].
-    pub(crate) fn end_reservation(&self, id: &CoordinationId) {
+    pub fn end_reservation(&self, id: &CoordinationId) {
         lock(&self.undecided).remove(id);
     }
 
@@ -352,7 +352,7 @@ impl<S: Connector> Pool<S> {
 }
 
 /// A connection in use. It is closed on drop, unless [`Lease::mark_clean`] was called.
-pub(crate) struct Lease<S: Connector> {
+pub struct Lease<S: Connector> {
     pool: Arc<Pool<S>>,
     session: Option<S::Session>,
     idle: Option<Duration>,
@@ -363,32 +363,32 @@ pub(crate) struct Lease<S: Connector> {
 }
 
 impl<S: Connector> Lease<S> {
-    pub(crate) fn session(&mut self) -> &mut S::Session {
+    pub fn session(&mut self) -> &mut S::Session {
         self.session.as_mut().expect("a lease has its session until it is dropped")
     }
 
     /// Whether the connection was idle before this lease, and so may have been closed.
-    pub(crate) fn was_idle(&self) -> bool {
+    pub fn was_idle(&self) -> bool {
         self.idle.is_some()
     }
 
     /// The time since the server last responded on the connection.
-    pub(crate) fn idle(&self) -> Duration {
+    pub fn idle(&self) -> Duration {
         self.idle.unwrap_or_default()
     }
 
     /// Declares that no transaction is open, so the connection can return to the pool.
-    pub(crate) fn mark_clean(&mut self) {
+    pub fn mark_clean(&mut self) {
         self.is_clean = true;
     }
 
     /// Closes the connection after this lease, even if it is clean.
-    pub(crate) fn discard(&mut self) {
+    pub fn discard(&mut self) {
         self.is_discarded = true;
     }
 
     /// Declares that a transaction is open on the connection again.
-    pub(crate) fn mark_dirty(&mut self) {
+    pub fn mark_dirty(&mut self) {
         self.is_clean = false;
     }
 }

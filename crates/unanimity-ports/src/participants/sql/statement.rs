@@ -13,15 +13,15 @@ use super::Dialect;
 use super::habits;
 
 /// The statement of an operation.
-pub(crate) struct Statement<'a> {
-    pub(crate) operation: &'a str,
-    pub(crate) text: &'a str,
-    pub(crate) parameters: &'a [Value],
+pub struct Statement<'a> {
+    pub operation: &'a str,
+    pub text: &'a str,
+    pub parameters: &'a [Value],
     /// Whether each parameter is a list of values for one execution, if the operation specifies
     /// this.
-    pub(crate) many: Option<bool>,
+    pub many: Option<bool>,
     /// The expected total number of affected rows, across all executions.
-    pub(crate) expect_rows: Option<u64>,
+    pub expect_rows: Option<u64>,
     /// The transaction, unless this is a step.
     call: Option<&'a PrepareCall>,
 }
@@ -39,7 +39,7 @@ impl<'a> Statement<'a> {
     }
 
     /// Like `read`, but errors do not name the operation. See [`Dialect::refusal`].
-    pub(crate) fn check(
+    pub fn check(
         operation: &'a Operation,
         refusal: fn(&str) -> Option<String>,
         syntax: Syntax,
@@ -102,17 +102,17 @@ impl<'a> Statement<'a> {
     }
 
     /// Returns the values for each execution, if all parameters are lists.
-    pub(crate) fn rows(&self) -> Option<Vec<&'a [Value]>> {
+    pub fn rows(&self) -> Option<Vec<&'a [Value]>> {
         parameters::rows(self.parameters)
     }
 
     /// Whether the operation sets `many` and has no rows, so that it is not executed at all.
-    pub(crate) fn is_empty_batch(&self) -> bool {
+    pub fn is_empty_batch(&self) -> bool {
         self.many == Some(true) && self.parameters.is_empty()
     }
 
     /// Returns an error message if `rows` differs from the expected number of affected rows.
-    pub(crate) fn mismatch(&self, rows: u64) -> Option<String> {
+    pub fn mismatch(&self, rows: u64) -> Option<String> {
         let expected = self.expect_rows.filter(|expected| *expected != rows)?;
         self.call.inspect(|call| call.report_failed_check(self.operation));
         let reason = format!("affected {rows} rows, but expect_rows is {expected}");
@@ -121,19 +121,19 @@ impl<'a> Statement<'a> {
 }
 
 /// Whether a statement may have a RETURNING clause.
-pub(crate) fn has_returning(statement: &str) -> bool {
+pub fn has_returning(statement: &str) -> bool {
     const WORD: &[u8] = b"returning";
     statement.as_bytes().windows(WORD.len()).any(|part| part.eq_ignore_ascii_case(WORD))
 }
 
 /// Builds the error message for a statement that cannot be part of a coordination, quoting its
 /// start.
-pub(crate) fn reject_statement(statement: &str, reason: &str) -> String {
+pub fn reject_statement(statement: &str, reason: &str) -> String {
     let begin: String = statement.trim().chars().take(60).collect();
     format!("is invalid: the statement {begin:?} {reason}")
 }
 
 /// Prefixes a reason with the operation's name.
-pub(crate) fn refused(operation: &str, reason: &str) -> String {
+pub fn refused(operation: &str, reason: &str) -> String {
     format!("operation '{operation}' {reason}")
 }

@@ -26,7 +26,7 @@ use super::{Dialect, Lease, Scope, Store, TIMEOUT_MAX};
 const ATTEMPTS_MAX: u32 = 5;
 
 /// Why a step was not performed.
-pub(crate) enum StepError {
+pub enum StepError {
     /// The step is not retried.
     Final(StepAnswer),
     /// The step had no effect, and a retry may succeed.
@@ -34,19 +34,18 @@ pub(crate) enum StepError {
 }
 
 /// A permanent failure: the step had no effect, and a retry would fail too.
-pub(crate) fn refused(message: String) -> StepError {
+pub fn refused(message: String) -> StepError {
     StepError::Final(barrier::failed(message))
 }
 
 /// One attempt at a step, on one connection.
-pub(crate) struct StepAttempt<'a, D: Dialect> {
-    #[cfg_attr(not(feature = "mysql"), expect(dead_code, reason = "only MySQL reads it"))]
-    pub(crate) store: &'a Store<D>,
-    pub(crate) scope: &'a Scope<D::Names>,
-    pub(crate) call: &'a ExecuteCall,
+pub struct StepAttempt<'a, D: Dialect> {
+    pub store: &'a Store<D>,
+    pub scope: &'a Scope<D::Names>,
+    pub call: &'a ExecuteCall,
     /// The time remaining until the deadline.
-    pub(crate) left: Duration,
-    pub(crate) is_retry: bool,
+    pub left: Duration,
+    pub is_retry: bool,
     is_commit_sent: AtomicBool,
 }
 
@@ -141,14 +140,14 @@ impl<D: Dialect> StepAttempt<'_, D> {
     }
 
     /// Returns the SQL of the operation and of its compensation.
-    pub(crate) fn statements(&self) -> impl Iterator<Item = &str> {
+    pub fn statements(&self) -> impl Iterator<Item = &str> {
         let body = &self.call.operation().body;
         let undoing = body.get("compensation").and_then(|undoing| undoing.get("statement"));
         [body.get("statement"), undoing].into_iter().flatten().filter_map(Value::as_text)
     }
 
     /// Returns a statement that reads the operation's barrier rows.
-    pub(crate) fn select_rows(&self) -> String {
+    pub fn select_rows(&self) -> String {
         let [cluster, store, coordination, operation] = self.key();
         format!(
             "SELECT work, result FROM unanimity_barrier WHERE cluster_id = {cluster} \
@@ -163,12 +162,12 @@ impl<D: Dialect> StepAttempt<'_, D> {
     }
 
     /// Whether the commit may have been sent.
-    pub(crate) fn is_commit_sent(&self) -> bool {
+    pub fn is_commit_sent(&self) -> bool {
         self.is_commit_sent.load(Ordering::Relaxed)
     }
 
     /// Describes the operation or its compensation in messages.
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         barrier::describe_work(self.call)
     }
 }

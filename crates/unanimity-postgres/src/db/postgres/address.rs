@@ -343,17 +343,6 @@ fn check_unsupported(
     Err(format!("has {name}, which is not supported; {advice}"))
 }
 
-/// Settings that identify a string as a database address.
-const ADDRESS_SETTINGS: &[&str] =
-    &["host", "hostaddr", "port", "dbname", "user", "password", "service"];
-
-/// Whether a string is a PostgreSQL address rather than a path: either a URL, or `name=value` pairs
-/// in any order.
-pub fn is_address(text: &str) -> bool {
-    let locates = |pair: &Setting| ADDRESS_SETTINGS.contains(&pair.name.as_str());
-    syntax::is_url(text) || syntax::pairs(text).is_ok_and(|pairs| pairs.iter().any(locates))
-}
-
 /// Converts an address to `name=value` pairs that any libpq-based driver accepts. An error message
 /// completes the sentence "the address of ...".
 pub fn for_libpq(text: &str) -> Result<String, String> {
@@ -596,6 +585,7 @@ fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<ClientSetti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::db::postgres::is_address;
 
     type Variables = &'static [(&'static str, &'static str)];
 

@@ -16,6 +16,7 @@ use tokio_postgres::types::ToSql;
 use super::{Connection, ConnectionOptions, Server, ServerError, SynchronousCommit};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::db::decision_table::{DecisionTable, Row, Then};
 
 const BATCH_ROWS_MAX: usize = 1000;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,18 +56,6 @@ const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied
              WHERE t.coordination_id = p.coordination_id OFFSET 0)))) \
      SELECT max(log_index) FROM portion";
 
-/// One decision.
-pub(crate) struct Row {
-    pub(crate) id: String,
-    pub(crate) decision: &'static str,
-    pub(crate) term: i64,
-    pub(crate) index: Option<i64>,
-    /// Encoded as JSON.
-    pub(crate) evidence: Option<String>,
-    /// Formatted as RFC 3339.
-    pub(crate) time: Option<String>,
-}
-
 /// Decisions, as parallel arrays.
 #[derive(Default)]
 pub(crate) struct Columns {
@@ -104,8 +93,6 @@ impl Columns {
     }
 }
 
-type Then = Box<dyn FnOnce() + Send>;
-
 /// The `consensus_log` table of one journal.
 pub struct ConsensusLog {
     proposer: String,
@@ -134,19 +121,8 @@ fn is_recent(failure: Option<Instant>) -> bool {
     failure.is_some_and(|at| at.elapsed() < PAUSE_AFTER_FAILURE)
 }
 
-impl ConsensusLog {
-    /// Starts the tasks, which end with the table's last user.
-    pub(crate) fn start(server: &Arc<Server>, proposer: String, runtime: &Handle) -> Arc<Self> {
-        let (separate, queue) = unbounded_channel();
-        let log = Arc::new(Self { proposer, state: Arc::default(), separate });
-        let state = Arc::clone(&log.state);
-        runtime.spawn_boxed(write_queued(server.clone(), log.proposer.clone(), state, queue));
-        runtime.spawn_boxed(prune_regularly(server.clone(), Arc::downgrade(&log)));
-        log
-    }
-
-    /// Writes a row no later than the records that are appended after `then` is called.
-    pub(crate) fn write_with_journal(&self, row: Row, then: Then) {
+impl DecisionTable for ConsensusLog {
+    fn write_with_journal(&self, row: Row, then: Then) {
         let mut state = lock(&self.state);
         if !state.is_shared() {
             drop(state);
@@ -157,13 +133,24 @@ impl ConsensusLog {
         then();
     }
 
-    /// Writes a row, and then calls `then`.
-    pub(crate) fn write(&self, row: Row, then: Then) {
+    fn write(&self, row: Row, then: Then) {
         let mut columns = Columns::default();
         columns.push(row);
         if let Err(unsent) = self.separate.send((columns, then)) {
             (unsent.0.1)();
         }
+    }
+}
+
+impl ConsensusLog {
+    /// Starts the tasks, which end with the table's last user.
+    pub(crate) fn start(server: &Arc<Server>, proposer: String, runtime: &Handle) -> Arc<Self> {
+        let (separate, queue) = unbounded_channel();
+        let log = Arc::new(Self { proposer, state: Arc::default(), separate });
+        let state = Arc::clone(&log.state);
+        runtime.spawn_boxed(write_queued(server.clone(), log.proposer.clone(), state, queue));
+        runtime.spawn_boxed(prune_regularly(server.clone(), Arc::downgrade(&log)));
+        log
     }
 
     /// The rows for the journal's statement, if there are any.

@@ -6,7 +6,6 @@ mod client;
 mod confirm;
 mod connection;
 pub(crate) mod consensus_log;
-pub mod copy;
 mod credentials;
 mod demand;
 mod design_tables;
@@ -19,12 +18,14 @@ mod server;
 mod session;
 mod settings;
 mod stream;
-mod syntax;
 mod tls;
 pub mod unnamed;
 mod version;
 
-pub use self::address::{for_libpq, is_address};
+use unanimity_ports::db::postgres::syntax;
+pub use unanimity_ports::db::postgres::{copy, is_address};
+
+pub use self::address::for_libpq;
 pub use self::client::Client;
 pub use self::confirm::{confirm_visible_sql, test_write_sql};
 pub use self::connection::{

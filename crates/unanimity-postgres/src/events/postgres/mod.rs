@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 
 use self::shared::SharedBus;
 use super::EventBusError;
-use super::request::{BusQueue, DurableBus, Request};
+use super::request::{BusQueue, DurableBus, Ending, Request};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -58,7 +58,22 @@ impl Default for PostgresBusOptions {
 }
 
 /// A bus in a PostgreSQL database.
-pub type PostgresEventBus = DurableBus<SharedBus>;
+pub struct PostgresEventBus {
+    end: Ending,
+    queue: Arc<SharedBus>,
+}
+
+impl DurableBus for PostgresEventBus {
+    type Queue = SharedBus;
+
+    fn queue(&self) -> &Arc<SharedBus> {
+        &self.queue
+    }
+
+    fn ending(&self) -> &Ending {
+        &self.end
+    }
+}
 
 impl PostgresEventBus {
     /// Opens a bus in the database at `dsn`. Its tasks run on `runtime` and connect in the
@@ -77,7 +92,10 @@ impl PostgresEventBus {
             runtime.spawn_boxed(publisher::run(inner.clone())),
             runtime.spawn_boxed(session::run(inner.clone())),
         ]);
-        Ok(Self { queue: inner.clone(), end: Arc::new(move || Self::end(&inner, &running)) })
+        Ok(Self {
+            queue: inner.clone(),
+            end: Ending(Arc::new(move || Self::end(&inner, &running))),
+        })
     }
 
     /// Stops the tasks. Does nothing if they have already stopped.

@@ -53,8 +53,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 pub use self::arrival::PostgresArrival;
 pub use self::backup::restore;
-pub use self::options::{ConnectionPool, PostgresJournalOptions};
+pub use self::options::PostgresJournalOptions;
+use crate::db::decision_table::DecisionTable;
 pub use crate::db::postgres::is_address as is_postgres;
+pub use unanimity_ports::journal::ConnectionPool;
 
 use self::error::{Connection, Result, Session, StorageError};
 use self::pool::Pool;
@@ -288,10 +290,10 @@ impl Journal for PostgresJournal {
         self.inner.queue.listener.attach(sink);
     }
 
-    fn consensus_log(&self, runtime: &Handle) -> Option<Arc<ConsensusLog>> {
+    fn consensus_log(&self, runtime: &Handle) -> Option<Arc<dyn DecisionTable>> {
         let Inner { server, own, consensus_log, .. } = &*self.inner;
         let start = || ConsensusLog::start(server, own.to_string(), runtime);
-        Some(Arc::clone(consensus_log.get_or_init(start)))
+        Some(Arc::clone(consensus_log.get_or_init(start)) as _)
     }
 
     fn request_bytes_max(&self) -> usize {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::journal::JournalOptions;
+use crate::journal::{ConnectionPool, JournalOptions};
 
 /// Settings of one journal.
 #[derive(Clone, Debug)]
@@ -35,37 +35,6 @@ pub struct PostgresJournalOptions {
     pub must_exist: bool,
     /// Whether to serve only queries, without registering as a process. Default false.
     pub is_read_only: bool,
-}
-
-/// The connection limits of a database journal. The writer and the heartbeat use one connection
-/// each. The others serve queries, and are opened on demand.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConnectionPool {
-    /// The number of connections kept open when idle. Never fewer than two. Default 2.
-    pub least: usize,
-    /// The maximum number of connections. Never fewer than three. Default 3.
-    pub most: usize,
-    /// The idle timeout for connections beyond `least`. Default 2 s, which is longer than the gap
-    /// between one reader's queries.
-    pub idle_max: Duration,
-}
-
-impl Default for ConnectionPool {
-    fn default() -> Self {
-        Self { least: 2, most: 3, idle_max: Duration::from_secs(2) }
-    }
-}
-
-impl ConnectionPool {
-    const FOR_WRITER_AND_HEARTBEAT: usize = 2;
-
-    pub(crate) fn for_queries(&self) -> usize {
-        self.most.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).max(1)
-    }
-
-    pub(crate) fn kept_for_queries(&self) -> usize {
-        self.least.saturating_sub(Self::FOR_WRITER_AND_HEARTBEAT).min(self.for_queries())
-    }
 }
 
 impl Default for PostgresJournalOptions {

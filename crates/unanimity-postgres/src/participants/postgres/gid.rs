@@ -29,7 +29,7 @@ const HASHED_PREFIX: &str = "unanimity#";
 
 /// Builds the gids for one store of one journal.
 #[derive(Debug)]
-pub(crate) struct Gids {
+pub struct Gids {
     /// The prefix of this store's plain gids.
     plain: String,
     /// The prefix of this store's encoded gids.

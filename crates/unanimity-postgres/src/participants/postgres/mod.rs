@@ -57,7 +57,7 @@ use super::last_resource::LastResourceUse;
 use super::outbox::OutboxSink;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
-use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
+use super::{EndedCoordination, Participant, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<Postgres>;
 type Pool = super::sql::Pool<Postgres>;
@@ -149,6 +149,12 @@ impl PostgresStore {
         self.with(|store| store.dialect.usage = Some(usage))
     }
 
+    /// Converts the store to a trait object here, so that the caller does not compile its methods.
+    #[inline(never)]
+    pub fn into_participant(self) -> Arc<dyn Participant> {
+        Arc::new(self)
+    }
+
     fn with(mut self, change: impl FnOnce(&mut Store)) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
             change(store);
@@ -176,7 +182,8 @@ impl Drop for PostgresStore {
 }
 
 /// The PostgreSQL dialect.
-pub(super) struct Postgres {
+#[doc(hidden)]
+pub struct Postgres {
     /// The user's choice, if any.
     usage: Option<LastResourceUse>,
     /// Whether the server supports prepared transactions, as of the most recent new connection.

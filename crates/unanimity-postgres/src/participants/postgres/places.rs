@@ -135,7 +135,7 @@ impl State {
 }
 
 /// A slot that is either held or awaited.
-pub(crate) struct Slot {
+pub struct Slot {
     places: Arc<Slots>,
     id: CoordinationId,
     store: usize,

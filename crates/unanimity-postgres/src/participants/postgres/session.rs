@@ -43,7 +43,7 @@ const POOLED_WAIT: Duration = Duration::from_millis(250);
 const IDLE_MARGIN_MS: u128 = 1_000;
 
 /// Opens a store's connections.
-pub(crate) struct PostgresConnector {
+pub struct PostgresConnector {
     pub(super) server: Server,
     /// Describes the store in messages.
     pub(super) store: String,
@@ -110,7 +110,7 @@ impl Connector for PostgresConnector {
 
 /// A connection.
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about the server")]
-pub(crate) struct Session {
+pub struct Session {
     pub(super) client: Client,
     pub(super) canceller: Canceller,
     /// Whether the server session is dedicated to this connection. Behind a pooler, other clients

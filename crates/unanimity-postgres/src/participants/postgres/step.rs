@@ -31,21 +31,8 @@ use super::{Lease, Postgres, StepAttempt};
 /// The table that holds the barrier rows.
 pub(super) const TABLE: &str = "unanimity_barrier";
 
-/// Rows are inserted in time order, so a small BRIN index is enough to find the old ones.
-pub const CREATE: &str = r#"
-CREATE TABLE IF NOT EXISTS unanimity_barrier (
-    cluster_id text COLLATE "C" NOT NULL,
-    store_name text COLLATE "C" NOT NULL,
-    coordination_id text COLLATE "C" NOT NULL,
-    operation_id text COLLATE "C" NOT NULL,
-    work text COLLATE "C" NOT NULL CHECK (work IN ('execute', 'compensate')),
-    result text,
-    recorded_at timestamptz NOT NULL DEFAULT now(),
-    PRIMARY KEY (cluster_id, store_name, coordination_id, operation_id, work)
-);
-CREATE INDEX IF NOT EXISTS unanimity_barrier_recorded_at
-    ON unanimity_barrier USING brin (recorded_at);
-"#;
+/// Creates the table of barrier rows.
+pub const CREATE: &str = barrier::CREATE_IN_POSTGRES;
 
 /// Deletes a batch of expired rows.
 pub(super) async fn purge(client: &Client) -> Result<(), Error> {

@@ -538,7 +538,7 @@ fn requests<'r>(
 
 /// The session settings that a statement may change, as they were when the transaction began.
 #[derive(Debug, Default)]
-pub(crate) struct SessionSnapshot {
+pub struct SessionSnapshot {
     is_direct: bool,
     timeouts: String,
     path: String,

@@ -34,11 +34,11 @@ mod moves;
 mod node;
 mod options;
 mod peers;
-#[cfg(test)]
+#[cfg(debug_assertions)]
 mod seeded;
 mod server;
-#[cfg(test)]
-pub(crate) mod simulated;
+#[doc(hidden)]
+pub mod simulated;
 mod state_machine;
 mod status;
 #[cfg(test)]

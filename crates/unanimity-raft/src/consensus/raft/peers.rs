@@ -31,11 +31,9 @@ use super::types::{Member, Number, Snapshot, Types, Vote, number};
 use crate::base::sync::lock;
 
 /// How many archive parts are read ahead of the one being sent.
-#[cfg(not(test))]
 const PARTS_READ_AHEAD: usize = 2;
 /// Simulated runs read all parts first.
-#[cfg(test)]
-const PARTS_READ_AHEAD: usize = 1_000;
+const SIMULATED_READ_AHEAD: usize = 1_000;
 
 /// The other nodes. Clones share their state.
 #[derive(Clone)]
@@ -165,7 +163,9 @@ impl Link {
             *snapshot.snapshot = Cursor::new(whole);
             return Ok(());
         };
-        let (sender, mut parts) = mpsc::channel(PARTS_READ_AHEAD);
+        let is_simulated = crate::base::simulated::is_on();
+        let ahead = if is_simulated { SIMULATED_READ_AHEAD } else { PARTS_READ_AHEAD };
+        let (sender, mut parts) = mpsc::channel(ahead);
         let last = meta.last_log_id.map_or(0, |id| id.index);
         let reading = run_blocking(move || {
             let mut send = |part| send_part(&sender, part);
@@ -194,7 +194,6 @@ impl Link {
 
 /// Waits until the channel has room for the part. Returns false if the sending task has stopped.
 fn send_part(sender: &mpsc::Sender<ArchiveRows>, part: ArchiveRows) -> bool {
-    #[cfg(test)]
     if crate::base::simulated::is_on() {
         // There is no other thread that could make room.
         return sender.try_send(part).is_ok();

@@ -1,4 +1,4 @@
-//! Openraft's runtime in tests: tokio, with election timeouts derived from the simulation's seed.
+//! Openraft's runtime in debug builds: tokio, with election timeouts from the simulation's seed.
 //!
 //! On a thread that is not running a simulation, the system's random numbers are used.
 

@@ -1,4 +1,4 @@
-//! Test-only hooks into a node's internals, for simulated runs (`simulated_cluster`).
+//! Hooks into a node's internals, for simulated runs (`tests/simulation`).
 //!
 //! Invariant: on a thread without an auditor, nothing here changes a node's behaviour.
 
@@ -17,15 +17,15 @@ use crate::model::ids::InstanceId;
 use crate::protocol::replica::{Answered, Effect, Entry, Position, Replica};
 
 /// The result of applying an entry on one node.
-pub(crate) struct AppliedEntry<'a> {
-    pub(crate) position: Position,
-    pub(crate) replica: &'a mut Replica,
-    pub(crate) answered: Vec<Answered>,
-    pub(crate) effects: &'a mut Vec<Effect>,
+pub struct AppliedEntry<'a> {
+    pub position: Position,
+    pub replica: &'a mut Replica,
+    pub answered: Vec<Answered>,
+    pub effects: &'a mut Vec<Effect>,
 }
 
 /// Checks every entry on every node, and may inject a fault.
-pub(crate) trait Auditor {
+pub trait Auditor {
     /// Returns the entry that this node should apply.
     fn before(&self, node: &InstanceId, at: Position, entry: &Entry) -> Entry;
     /// Receives the result, and returns the responses for the callers.
@@ -36,7 +36,7 @@ thread_local! {
     static AUDITOR: RefCell<Option<Rc<dyn Auditor>>> = const { RefCell::new(None) };
 }
 
-pub(crate) fn audit_by(auditor: Rc<dyn Auditor>) {
+pub fn audit_by(auditor: Rc<dyn Auditor>) {
     AUDITOR.with(|current| *current.borrow_mut() = Some(auditor));
 }
 
@@ -57,19 +57,19 @@ pub(super) fn after(node: &InstanceId, applied: AppliedEntry<'_>) -> Vec<Answere
 
 impl RaftNode {
     /// Fails all pending calls, as if the process had crashed. The caller then drops the runtime.
-    pub(crate) fn die(&self) {
+    pub fn die(&self) {
         self.inner.set_state(State::Closed);
         fail(self.inner.applied.take_pending(), || ClusterError::Closed);
     }
 
     /// The vote under which the node is the leader, or `None` if it is not the leader.
-    pub(crate) fn leads_by(&self) -> Option<(u64, u64)> {
+    pub fn leads_by(&self) -> Option<(u64, u64)> {
         let metrics = self.inner.metrics();
         (metrics.state == ServerState::Leader).then(|| order(&metrics.vote))
     }
 
     /// Why the node stopped itself, if it did.
-    pub(crate) fn why_stopped(&self) -> Option<String> {
+    pub fn why_stopped(&self) -> Option<String> {
         match &*self.inner.state.borrow() {
             State::Stopped(reason) => Some(reason.clone()),
             _ => None,
@@ -83,7 +83,7 @@ fn order(vote: &Vote) -> (u64, u64) {
 }
 
 /// The vote that a node has committed to by sending this response.
-pub(crate) fn promise(request: &[u8], answer: &[u8]) -> Option<(u64, u64)> {
+pub fn promise(request: &[u8], answer: &[u8]) -> Option<(u64, u64)> {
     use openraft::raft::AppendEntriesResponse;
     match (Request::decode(request).ok()?.0, Answer::decode(answer).ok()?) {
         (Request::Vote(request), Answer::Vote(Ok(answer))) if answer.vote_granted => {

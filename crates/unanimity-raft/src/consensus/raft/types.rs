@@ -25,10 +25,10 @@ openraft::declare_raft_types!(
         AsyncRuntime = Tasks,
 );
 
-/// Openraft's runtime, which is simulated in tests.
-#[cfg(not(test))]
+/// Openraft's runtime, which a simulation can seed.
+#[cfg(not(debug_assertions))]
 type Tasks = openraft::TokioRuntime;
-#[cfg(test)]
+#[cfg(debug_assertions)]
 type Tasks = super::seeded::Seeded;
 
 /// Openraft's node id, which must be `Copy`.

@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use unanimity_local::journal::Move;
+use unanimity_local::journal::sqlite::Departure;
+
 use super::arrival::checked_size;
 use super::{ClusterArrival, ReplicatedJournal, identity};
 use crate::base::reply::Reply;
 use crate::cluster::memory::{MemoryCluster, MemoryNode};
 use crate::cluster::{RemoteCluster, ReplicatedLog};
-use crate::journal::moving::{Departure, Move};
 use crate::journal::test_kit::*;
 use crate::journal::{
     Answer, Append, HistoryFilter, Journal, JournalError, JournalOptions, Removable, SqliteJournal,

@@ -6,15 +6,15 @@
 //! exiting.
 
 #[macro_use]
-#[path = "../../../tests/engine/journal_duties/claim_list.rs"]
+#[path = "../../../../../tests/engine/journal_duties/claim_list.rs"]
 mod claim_list;
-#[path = "../../../tests/engine/journal_duties/claims.rs"]
+#[path = "../../../../../tests/engine/journal_duties/claims.rs"]
 mod claims;
-#[path = "../../../tests/engine/journal_duties/run_claims.rs"]
+#[path = "../../../../../tests/engine/journal_duties/run_claims.rs"]
 mod run_claims;
-#[path = "../../../tests/engine/journal_duties/stream_claims.rs"]
+#[path = "../../../../../tests/engine/journal_duties/stream_claims.rs"]
 mod stream_claims;
-#[path = "../../../tests/engine/journal_duties/stream_load.rs"]
+#[path = "../../../../../tests/engine/journal_duties/stream_load.rs"]
 mod stream_load;
 
 use std::sync::Arc;

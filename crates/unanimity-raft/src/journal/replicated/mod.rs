@@ -89,7 +89,6 @@ impl ReplicatedJournal {
     ) -> Result<Self, JournalError> {
         let inner = Inner::new(log);
         let stores = cluster::JournalStores::default();
-        #[cfg(test)]
         if crate::base::simulated::is_on() {
             tokio::spawn(queue::run_simulated(Arc::downgrade(&inner)));
             let cluster = inner.log.cluster().clone();
@@ -168,7 +167,6 @@ fn wait_for_identity(
 
 /// Runs slow work on a separate thread, so that it does not block the node.
 fn run_in_background(work: impl FnOnce() + Send + 'static) {
-    #[cfg(test)]
     if crate::base::simulated::is_on() {
         return work();
     }

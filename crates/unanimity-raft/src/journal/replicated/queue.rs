@@ -331,7 +331,6 @@ impl Inner {
 }
 
 /// Like `Inner::run`, but uses the clock of a simulated process.
-#[cfg(test)]
 pub(super) async fn run_simulated(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(RETRY_WAIT).await;

@@ -4,7 +4,14 @@
 //! Kills and restarts of the server are in `tests/engine/redis*.rs`.
 
 use super::Durability;
+use crate::model::ids::ClusterId;
+use crate::model::lock::Fence;
 use crate::model::lock::{LockMode, ResourceId};
+use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::step::StepAnswer;
+use crate::model::step::Work;
+use crate::model::value::Value;
+use crate::participants::redis::RedisStore;
 use crate::participants::redis_server_test::RedisServer;
 use crate::participants::test_kit::{
     abort, answer, attach, check_exists, check_value, cluster, commit, delete, delivery, failed,

@@ -211,7 +211,7 @@ fn matches_host_name(pattern: &str, name: &str) -> bool {
 
 /// The SCRAM channel binding data (RFC 5929, `tls-server-end-point`): the certificate's hash, using
 /// the hash function of its signature. `None` if the signature algorithm has no such hash function.
-pub(crate) fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+pub fn end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let parsed = parsed(certificate).ok()?;
     let algorithm = parsed.signature_algorithm.algorithm.to_id_string();
     Some(match algorithm.as_str() {

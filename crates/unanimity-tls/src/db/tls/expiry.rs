@@ -21,7 +21,7 @@ const FILES_MAX: usize = 1_000;
 
 /// What the certificates in a file are used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     /// This process's certificate chain. Every certificate must be valid.
     Identity,
     /// CA certificates. One valid certificate is enough.
@@ -58,12 +58,12 @@ fn register(path: &Path, file: CertificateFile) {
 }
 
 /// Registers a file that is read for each connection.
-pub(crate) fn note_file(file: &Path, purpose: Purpose) {
+pub fn note_file(file: &Path, purpose: Purpose) {
     register(file, CertificateFile::OnDisk(purpose, Stamps::new(), None));
 }
 
 /// Registers certificates that were loaded from a file, and stay in use until it is reloaded.
-pub(crate) fn note_loaded(file: &Path, purpose: Purpose, certificates: &[CertificateDer<'_>]) {
+pub fn note_loaded(file: &Path, purpose: Purpose, certificates: &[CertificateDer<'_>]) {
     register(file, CertificateFile::InMemory(purpose.end(certificates)));
 }
 

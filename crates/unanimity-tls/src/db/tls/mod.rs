@@ -26,13 +26,13 @@ use self::certificate::{Roots, Verifier};
 use crate::base::stamps::{Stamps, stamps};
 use crate::base::sync::lock;
 
-pub(crate) use self::certificate::end_point;
+pub use self::certificate::end_point;
 pub use self::expiry::certificate_expiries;
-pub(crate) use self::expiry::{Purpose, note_file, note_loaded};
+pub use self::expiry::{Purpose, note_file, note_loaded};
 
 /// The certificate authorities that are trusted to sign server certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Authorities {
+pub enum Authorities {
     /// The system's trust store.
     System,
     File(PathBuf),
@@ -40,38 +40,38 @@ pub(crate) enum Authorities {
 
 /// The names of the settings that refer to files, for error messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SettingNames {
-    pub(crate) authorities: &'static str,
-    pub(crate) certificate: &'static str,
-    pub(crate) key: &'static str,
+pub struct SettingNames {
+    pub authorities: &'static str,
+    pub certificate: &'static str,
+    pub key: &'static str,
 }
 
 /// A client's TLS settings.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientSettings {
-    pub(crate) names: SettingNames,
+pub struct ClientSettings {
+    pub names: SettingNames,
     /// If `None`, any issuer is accepted.
-    pub(crate) authorities: Option<Authorities>,
-    pub(crate) certificate: Option<PathBuf>,
-    pub(crate) key: Option<PathBuf>,
+    pub authorities: Option<Authorities>,
+    pub certificate: Option<PathBuf>,
+    pub key: Option<PathBuf>,
     /// Whether the server's certificate must match the host name.
-    pub(crate) verifies_host_name: bool,
+    pub verifies_host_name: bool,
     /// Whether the client sends the host name (SNI).
-    pub(crate) sends_sni: bool,
-    pub(crate) tls13_only: bool,
+    pub sends_sni: bool,
+    pub tls13_only: bool,
     /// The ALPN protocol to negotiate with the server.
-    pub(crate) protocol: Option<&'static [u8]>,
+    pub protocol: Option<&'static [u8]>,
 }
 
 /// Provides the TLS configuration for each connection.
-pub(crate) struct ClientTls {
+pub struct ClientTls {
     settings: ClientSettings,
     /// The cached configuration, with the modification stamps of its files.
     known: Mutex<Option<(Stamps, Arc<ClientConfig>)>>,
 }
 
 impl ClientTls {
-    pub(crate) fn new(settings: ClientSettings) -> Self {
+    pub fn new(settings: ClientSettings) -> Self {
         if let Some(Authorities::File(file)) = &settings.authorities {
             note_file(file, Purpose::Authorities);
         }
@@ -82,7 +82,7 @@ impl ClientTls {
     }
 
     /// The configuration for the next connection.
-    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, String> {
+    pub fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let settings = &self.settings;
         let authorities = match &settings.authorities {
             Some(Authorities::File(file)) => Some(file),
@@ -103,7 +103,7 @@ impl ClientTls {
 }
 
 /// Performs the TLS handshake with the server `name`.
-pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     config: Arc<ClientConfig>,
     name: &str,
@@ -117,7 +117,7 @@ pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// Why a handshake failed, in the cases that a change of settings can fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mismatch {
+pub enum Mismatch {
     /// The server's certificate was issued by an unknown CA.
     Authority,
     /// The certificate is for another host.
@@ -132,7 +132,7 @@ pub(crate) enum Mismatch {
 
 impl Mismatch {
     /// Classifies an error from the handshake, or from a read after it.
-    pub(crate) fn of(error: &io::Error) -> Option<Self> {
+    pub fn of(error: &io::Error) -> Option<Self> {
         if error.kind() == io::ErrorKind::InvalidInput {
             return None;
         }

@@ -3,7 +3,6 @@
 //! Invariant: rows are read back exactly as `table_batch` wrote them.
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
-use serde::de::DeserializeOwned;
 
 use super::argument_rows;
 use crate::journal::row::{self, CoordinationRow};
@@ -11,6 +10,7 @@ use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::log;
 use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, StoredCoordination, results};
+use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, IdError};
 use crate::model::time::Timestamp;
 use crate::model::value::summaries;
@@ -210,7 +210,7 @@ fn optional_text<'a>(row: &'a Row<'_>, index: usize) -> Result<Option<&'a str>> 
     Ok(row.get_ref(index)?.as_str_or_null().map_err(rusqlite::Error::from)?)
 }
 
-pub(crate) fn json<T: DeserializeOwned>(column: &str, text: &str) -> Result<T> {
+pub(crate) fn json<T: Decode>(column: &str, text: &str) -> Result<T> {
     row::json(column, text).map_err(StorageError::Corrupt)
 }
 

@@ -417,7 +417,7 @@ fn remove_locks(connection: &Connection, stored: &StoredCoordination) -> Result<
 mod tests {
     use super::*;
     use crate::db::sqlite::{self as database, Location};
-    use crate::journal::sqlite::options::JournalOptions;
+    use crate::journal::sqlite::JournalOptions;
     use crate::journal::test_kit::{id, request};
     use crate::model::ids::InstanceId;
     use crate::model::step::Work;

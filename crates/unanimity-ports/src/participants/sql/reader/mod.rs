@@ -17,11 +17,11 @@ const DEPTH_MAX: usize = 150;
 const LONG_OPERATORS: &str = "<=> ->> <= >= <> != == << >> || && -> := */";
 
 /// The lowercase names and the types of the columns of each table in [`Reading::tables`].
-pub(crate) type Catalog<T> = HashMap<String, Vec<(String, T)>>;
+pub type Catalog<T> = HashMap<String, Vec<(String, T)>>;
 
 /// Where a value comes from.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Source<T> {
+pub enum Source<T> {
     /// The placeholder with this index, in the order of the text.
     Parameter(usize),
     Column(T),
@@ -34,14 +34,14 @@ pub(crate) enum Source<T> {
 
 /// The value of an expression.
 #[derive(Clone, Default)]
-pub(crate) struct Operand<T> {
+pub struct Operand<T> {
     /// It is one of these, unchanged.
-    pub(crate) sources: BTreeSet<Source<T>>,
+    pub sources: BTreeSet<Source<T>>,
     /// The values from which it is computed, if they affect its type.
-    pub(crate) inputs: BTreeSet<Source<T>>,
-    pub(crate) span: Range<usize>,
+    pub inputs: BTreeSet<Source<T>>,
+    pub span: Range<usize>,
     /// Whether it is just a placeholder, a column or a column's alias.
-    pub(crate) is_bare: bool,
+    pub is_bare: bool,
 }
 
 impl<T: Copy + Default + Ord> Operand<T> {
@@ -59,18 +59,18 @@ impl<T: Copy + Default + Ord> Operand<T> {
     }
 
     /// Returns its source, if it is bare.
-    pub(crate) fn bare(&self) -> Option<&Source<T>> {
+    pub fn bare(&self) -> Option<&Source<T>> {
         self.sources.first().filter(|_| self.is_bare)
     }
 
-    pub(crate) fn origins(&self) -> impl Iterator<Item = &Source<T>> {
+    pub fn origins(&self) -> impl Iterator<Item = &Source<T>> {
         self.sources.iter().chain(&self.inputs)
     }
 }
 
 /// How operands are combined.
 #[derive(Clone, PartialEq)]
-pub(crate) enum Relation {
+pub enum Relation {
     /// The second is written to the first.
     Assigned,
     Equal,
@@ -88,18 +88,18 @@ pub(crate) enum Relation {
 
 /// What a statement does with its parameters.
 #[derive(Default)]
-pub(crate) struct Reading<T> {
+pub struct Reading<T> {
     /// The quoted names of its tables, beginning with the one that it writes.
-    pub(crate) tables: Vec<String>,
-    pub(crate) uses: Vec<(Relation, Row<T>)>,
+    pub tables: Vec<String>,
+    pub uses: Vec<(Relation, Row<T>)>,
     /// The extent of each value in the rows of an `INSERT`, and its column.
-    pub(crate) inserted: Vec<(Range<usize>, Operand<T>)>,
+    pub inserted: Vec<(Range<usize>, Operand<T>)>,
     /// Whether the statement is nested too deeply, so that tables and uses are missing.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
 }
 
 /// Reads a statement. An empty catalog is enough to find its tables.
-pub(crate) fn read<T: Copy + Default + Ord>(
+pub fn read<T: Copy + Default + Ord>(
     statement: &str,
     syntax: Syntax,
     catalog: &Catalog<T>,
@@ -146,7 +146,7 @@ struct Reader<'a, T> {
 }
 
 /// Whether a word is in a list that is separated by spaces.
-pub(crate) fn is_among(word: &str, words: &str) -> bool {
+pub fn is_among(word: &str, words: &str) -> bool {
     words.split(' ').any(|it| it.eq_ignore_ascii_case(word))
 }
 

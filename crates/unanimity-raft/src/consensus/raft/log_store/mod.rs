@@ -64,7 +64,6 @@ impl LogStore {
         sizes: SegmentSizes,
     ) -> Result<Self, RaftError> {
         let folder = data_dir.join("log");
-        #[cfg(test)]
         let sizes = crate::base::simulated::segment_sizes()
             .map_or(sizes, |(first, most)| SegmentSizes { first, most, total: None });
         let broken = |error| RaftError::log(&folder, error);

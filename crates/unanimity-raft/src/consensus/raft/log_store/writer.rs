@@ -48,7 +48,6 @@ struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
     /// Like `wake`, for the task that replaces the thread in simulated runs.
-    #[cfg(test)]
     task_wake: tokio::sync::Notify,
 }
 
@@ -75,7 +74,6 @@ impl Writer {
             failed: None,
             runtime: tokio::runtime::Handle::try_current().ok(),
         };
-        #[cfg(test)]
         if crate::base::simulated::is_on() {
             tokio::spawn(async move { while work.serve_simulated().await {} });
             return Ok(Self { shared, thread: Mutex::new(None) });
@@ -95,8 +93,9 @@ impl Writer {
         }
         drop(queue);
         self.shared.wake.notify_one();
-        #[cfg(test)]
-        self.shared.task_wake.notify_one();
+        if crate::base::simulated::is_on() {
+            self.shared.task_wake.notify_one();
+        }
     }
 
     pub(super) fn mark_committed(&self, id: LogId) {
@@ -193,7 +192,6 @@ impl Work {
     }
 
     /// Like `serve`, but with simulated disk latency during which the node may crash.
-    #[cfg(test)]
     async fn serve_simulated(&mut self) -> bool {
         self.shared.task_wake.notified().await;
         loop {
@@ -243,7 +241,6 @@ impl Work {
                 Job::Entries(entries, _) => {
                     entries.iter().try_for_each(|entry| add(Record::Entry(entry.clone())))?;
                 }
-                #[cfg(test)]
                 Job::Vote(..)
                     if crate::base::simulated::has(
                         crate::base::simulated::Flaw::VoteNotWritten,

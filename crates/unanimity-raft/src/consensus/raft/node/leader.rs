@@ -20,6 +20,7 @@ use super::{Inner, State};
 use crate::base::clock;
 use crate::consensus::raft::message::ProposalError;
 use crate::consensus::raft::types::Payload;
+use crate::model::decode::Decode;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Proposal, STEP_MAX};
 
@@ -36,7 +37,7 @@ pub(in crate::consensus::raft) struct SubmittedProposal {
 
 /// Checks that every node of this version can apply a proposal.
 pub(in crate::consensus::raft) fn check(proposal: &RawValue) -> Result<(), ProposalError> {
-    let read = serde_json::from_str::<Proposal>(proposal.get());
+    let read = Proposal::decode(proposal.get());
     read.map(drop).map_err(|error| ProposalError::Refused(format!("invalid proposal: {error}")))
 }
 

@@ -265,7 +265,16 @@ pub struct RaftNode {
 
 impl RaftNode {
     /// Starts a node on the caller's runtime. Pass [`RaftNode::handler`] to the transport.
-    pub async fn start(
+    // Callers compile an `async fn` themselves, and this one contains all of openraft.
+    #[inline(never)]
+    pub fn start(
+        options: RaftOptions,
+        transport: Arc<dyn Transport>,
+    ) -> futures_util::future::BoxFuture<'static, Result<Self, RaftError>> {
+        Box::pin(Self::started(options, transport))
+    }
+
+    async fn started(
         options: RaftOptions,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, RaftError> {
@@ -403,7 +412,6 @@ async fn open_storage(
         let incarnation = identity.start(&data_dir, recorded)?;
         Ok((log.purging_covered(covered), state, Some(incarnation)))
     };
-    #[cfg(test)]
     if crate::base::simulated::is_on() {
         return work();
     }

@@ -20,8 +20,8 @@ use crate::protocol::replica::{
     StandingDecision,
 };
 
-#[cfg(test)]
-use crate::consensus::raft::simulated::AppliedEntry;
+use crate::base::simulated::is_on;
+use crate::consensus::raft::simulated::{self, AppliedEntry};
 
 /// The maximum number of decisions listed in the status.
 const RECENT_MAX: usize = 1_000;
@@ -178,9 +178,9 @@ impl Applied {
     pub(super) fn apply_entry(&self, id: LogId, entry: &Entry) -> Result<(), String> {
         let position = Position { term: id.leader_id.term, index: id.index };
         let mut effects = Vec::new();
-        #[cfg(test)]
-        let entry = &crate::consensus::raft::simulated::before(&self.instance, position, entry);
-        let answered = {
+        let audited = is_on().then(|| simulated::before(&self.instance, position, entry));
+        let entry = audited.as_ref().unwrap_or(entry);
+        let mut answered = {
             let mut replica = self.replica_mut();
             let answered = replica.apply(position, entry, &mut effects);
             if let Some(reason) = self.archive.get().and_then(|archive| archive.failure()) {
@@ -193,13 +193,12 @@ impl Applied {
             }
             answered
         };
-        #[cfg(test)]
-        let answered = {
+        if is_on() {
             let mut replica = self.replica_mut();
             let applied =
                 AppliedEntry { position, replica: &mut replica, answered, effects: &mut effects };
-            crate::consensus::raft::simulated::after(&self.instance, applied)
-        };
+            answered = simulated::after(&self.instance, applied);
+        }
         self.record_decisions(position, entry, &answered);
         self.notify(&effects);
         for answered in answered {

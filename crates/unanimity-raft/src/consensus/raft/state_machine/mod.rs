@@ -30,6 +30,7 @@ use super::types::{
     Entry, LogId, Member, Number, Payload, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     Types,
 };
+use crate::model::decode::Decode;
 use crate::model::ids::InstanceId;
 use crate::protocol::replica::{self, Archive, Replica, Rules};
 
@@ -265,7 +266,7 @@ impl StateMachine {
         match entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(Payload::Entry(text)) => {
-                let entry: replica::Entry = serde_json::from_str(text.get()).map_err(|error| {
+                let entry = replica::Entry::decode(text.get()).map_err(|error| {
                     let reason = "could not parse a log entry (another node may be running a newer \
                          release):";
                     StorageIOError::apply(id, AnyError::error(format!("{reason} {error}")))
@@ -332,7 +333,6 @@ fn meta_of(metadata: &Metadata) -> SnapshotMeta {
 }
 
 fn process() -> u32 {
-    #[cfg(test)]
     if crate::base::simulated::is_on() {
         return 0;
     }
@@ -349,7 +349,6 @@ fn to_openraft(meta: SnapshotMeta, data: Arc<Vec<u8>>) -> Snapshot {
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    #[cfg(test)]
     if crate::base::simulated::is_on() {
         // Simulated runs are single-threaded, but still model disk latency.
         tokio::time::sleep(crate::base::simulated::sync_time()).await;

@@ -43,14 +43,14 @@ fn may_have_placeholders(stored: &StoredCoordination) -> bool {
 }
 
 /// The step whose result this record has.
-pub(super) fn step_of(record: &Record) -> Option<usize> {
+pub fn step_of(record: &Record) -> Option<usize> {
     let Record::StepDone { step, work: Work::Execute, .. } = record else { return None };
     Some(*step as usize)
 }
 
 /// The steps for a row. `place_of` returns a number by which the journal finds the record with a
 /// step's result, or `None` if the row must have that result.
-pub(super) fn leave_out(
+pub fn leave_out(
     stored: &StoredCoordination,
     place_of: impl Fn(usize) -> Option<i64>,
 ) -> Vec<Cow<'_, StepSummary>> {
@@ -70,7 +70,7 @@ pub(super) fn leave_out(
 }
 
 /// The steps that have a placeholder, each with the place of its record.
-pub(super) fn missing(stored: &StoredCoordination) -> impl Iterator<Item = (usize, i64)> {
+pub fn missing(stored: &StoredCoordination) -> impl Iterator<Item = (usize, i64)> {
     let steps = stored.steps.iter().enumerate().take_while(|_| stored.completed_at.is_none());
     steps.filter_map(|(index, step)| match &step.result {
         Some(Value::Typed(typed)) if typed.tag == TAG => {
@@ -81,12 +81,12 @@ pub(super) fn missing(stored: &StoredCoordination) -> impl Iterator<Item = (usiz
 }
 
 /// Whether the column `steps_summary` may have a placeholder.
-pub(super) fn may_be_missing(steps: &str) -> bool {
+pub fn may_be_missing(steps: &str) -> bool {
     steps.contains(r#"[\"stored in its record\""#)
 }
 
 /// Replaces the placeholders with the results in these records.
-pub(super) fn restore(stored: &mut StoredCoordination, records: Vec<Record>) -> Result<(), String> {
+pub fn restore(stored: &mut StoredCoordination, records: Vec<Record>) -> Result<(), String> {
     let mut results = HashMap::new();
     for record in records {
         if let (Some(step), Record::StepDone { result, .. }) = (step_of(&record), record) {
