@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -102,8 +103,9 @@ async def test_free_keys_are_locked_and_released_together(manager, deployment):
         await it.locks.release_all("ann")
 
     async with deployment(manager) as it:
-        for kind in (CoordinationType.TWO_PHASE_COMMIT, SAGA):
-            [cost] = await cost_of(lambda kind=kind: commit(it.service, keys, kind), it.server)
+        # A saga waits for the disk at each step, and a slow series includes the periodic audit.
+        for kind, its_keys in ((CoordinationType.TWO_PHASE_COMMIT, keys), (SAGA, keys[:2])):
+            [cost] = await cost_of(partial(commit, it.service, its_keys, kind), it.server)
             assert cost.statements <= LOCK_REQUESTS[manager], kind
         [cost] = await cost_of(many, it.server)
         assert cost.statements <= LOCK_REQUESTS[manager]
@@ -148,7 +150,10 @@ async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
 async def test_a_busy_intent_lock_needs_no_second_write_for_its_token(deployment):
     async def burst(name):
         await asyncio.gather(
-            *(it.locks.acquire_lock("facts", "intent_exclusive", f"{name}{n}") for n in range(count))
+            *(
+                it.locks.acquire_lock("facts", "intent_exclusive", f"{name}{n}")
+                for n in range(count)
+            )
         )
 
     count, costs = 50, []

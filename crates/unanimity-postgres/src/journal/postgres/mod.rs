@@ -357,11 +357,11 @@ impl Journal for PostgresJournal {
         });
     }
 
-    /// Always false, because a process on any machine may open the journal at any time.
     fn allow_results_in_records(&self, is_allowed: bool) {
         self.inner.leaves_out_results.store(is_allowed, Ordering::Relaxed);
     }
 
+    /// Always false, because a process on any machine may open the journal at any time.
     fn is_alone(&self) -> bool {
         false
     }
