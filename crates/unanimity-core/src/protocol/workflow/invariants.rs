@@ -66,11 +66,17 @@ impl Invariants for Workflow {
 
 impl Workflow {
     fn check_attempts(&self, effects: &[Effect]) -> Checked {
-        let is_attempt = |effect: &Effect| matches!(effect, Effect::Run(RunEffect::Work(it)) if it.purpose == Purpose::Attempt);
+        let is_attempt = |effect: &Effect| match effect {
+            Effect::Run(RunEffect::Work(it)) => it.purpose == Purpose::Attempt,
+            _ => false,
+        };
         let Some(first) = effects.iter().position(is_attempt) else { return Ok(()) };
         let is_intent =
             |it: &Entry| matches!(it, Entry::Scheduled(_) | Entry::AttemptStarted { .. });
-        let has_intent = |record: &Record| matches!(record, Record::History { entries, .. } if entries.iter().any(is_intent));
+        let has_intent = |record: &Record| match record {
+            Record::History { entries, .. } => entries.iter().any(is_intent),
+            _ => false,
+        };
         require(
             waits_for_records(effects, is_attempt, |_| Durability::Forced)
                 && !records(&effects[first..]).any(has_intent)
