@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import tracemalloc
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -104,6 +106,50 @@ async def test_a_start_ends_as_joined_once_its_message_is_read() -> None:
             assert (await run.describe()).joined == "first"
         await first.send("says", "bye")
         assert await second.result(PATIENCE) == ["first", "think", "a", "plain", "b"]
+
+
+async def test_sends_to_open_starts_keep_their_order_from_any_process(
+    on_journal: NewService,
+) -> None:
+    async with on_journal(workflows=[chat]) as worker:
+        # The last start joins only when the others have finished joining.
+        await busy(worker, "a", "b", "c")
+    # No worker is alive, so that the order cannot come from prompt forwarding.
+    async with on_journal(workflows=[]) as sender:
+        for number in range(10):
+            assert await sender.send("ba"[number % 2], "says", number)
+        assert await sender.send("a", "says", "bye")
+    async with on_journal(workflows=[chat]) as worker:
+        await worker.send("first", "verdict", "fine")
+        heard = await worker.get_workflow("first").result(PATIENCE)
+    assert heard == ["first", "think", "a", "b", "c", *range(10)]
+
+
+@durable.workflow
+async def review(document: str) -> str:
+    return await durable.receive("verdict")
+
+
+@on_one_journal
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_a_send_does_not_read_the_arguments_of_its_run(
+    on_journal: NewService, is_queued: bool
+) -> None:
+    document = "x" * 2_000_000
+    async with on_journal(workflows=[review]) as worker:
+        start_at = datetime.now(timezone.utc) + timedelta(days=1) if is_queued else None
+        run = await worker.start_workflow(review.options(start_at=start_at), document)
+        if not is_queued:
+            await shows(run, "verdict")
+    async with on_journal(workflows=[chat]) as sender:
+        await sender.send(run.id, "note", 0)
+        tracemalloc.start()
+        try:
+            assert await sender.send(run.id, "note", 1)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak < len(document) / 2
 
 
 @pytest.mark.parametrize("joins_again", [False, True])

@@ -172,6 +172,12 @@ class _Reader:
             ) from None
 
 
+async def has_host(workflows: Workflows, run_id: str) -> bool:
+    """Whether this is an open start whose messages another run has. Reads only its state."""
+    page = await workflows.call(workflows.runs.read_stream, run_id, "", (_END, None))
+    return page is not None and page["joined"] is not None and not page["is_sealed"]
+
+
 async def latest(workflows: Workflows, run_id: str, stream: str, kind: Any) -> Any:
     """Return the last value of a stream, or None. Reads the history from its end."""
     reader, first, count = _Reader(workflows, run_id, stream, kind), _END, 1

@@ -50,6 +50,7 @@ from ..client.run_handle import Bursts, Mistakes, WorkflowRun
 from ..declarations.decorators import WorkflowFunction
 from ..declarations.remote_workflows import RemoteWorkflow, is_remote, is_same_call
 from ..declarations.step_queues import step_queues_of
+from ..declarations.streams import has_host
 from ..declarations.transaction_operations import (
     Inbox,
     operation_to_send,
@@ -154,8 +155,6 @@ class Workflows:
         """The workflows that this service executes."""
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
-        # Whether it has, or has started, a workflow with `join`.
-        self._has_joins = any(it.run_options.joins for it in self.known.values())
         self._checked_at: dict[str, float] = {}
         self._supported_until: dict[int, float] = {}
         self._stand_in: WorkflowStore | None = None
@@ -412,7 +411,7 @@ class Workflows:
         except ValueError as error:
             raise InvalidRequest(f"the options of the run are invalid: {error}") from error
         if await self.will_join(name, options):
-            level, self._has_joins = max(level, LEVEL_JOINS), True
+            level = max(level, LEVEL_JOINS)
         if level and monotonic() >= self._supported_until.get(level, 0):
             await self.require_current_release(_ACTION_OF_LEVEL[level], level)
             self._supported_until[level] = monotonic() + _SUPPORT_SECONDS
@@ -584,10 +583,7 @@ class Workflows:
     async def _host_for(self, run_id: str, message_id: str) -> str | None:
         """Return the run that needs a copy of a message that an open start has got."""
         driver = self.drivers.get(run_id)
-        if not self._has_joins or (driver is not None and driver.run is not None):
-            return None
-        record = await self.internals.describe(run_id)
-        if record is None or record._run is None or record._run["state"] != "queued":
+        if (driver is not None and driver.run is not None) or not await has_host(self, run_id):
             return None
         records = await self.internals.run_records(run_id)
         return None if records is None else RunHistory(records).host_for(message_id)
