@@ -90,6 +90,8 @@ def command(*arguments: Any) -> str:
 
 async def test_readers_an_erasure_and_recovery_get_the_results(journal: Journal) -> None:
     journal.leave_open_saga()
+    # An earlier release shows the placeholders.
+    assert journal.row().count("upgrade unanimity") == 2
     inspector = Inspector(journal.address)
     for record in (await inspector.describe("order"), *await inspector.history()):
         assert [it.result for it in record.steps] == [*RESULTS, None]

@@ -15,6 +15,8 @@ use crate::model::value::{Typed, Value};
 
 /// It has the form of the Python package's tags. An earlier release preserves the placeholder.
 const TAG: &str = r#"py1:["stored in its record",[],[],0]"#;
+/// An earlier release shows the placeholder as if it were the result.
+const NOTICE: &str = "upgrade unanimity to see this result";
 /// A smaller result costs little more than the rest of its step's summary.
 const REPEATED_BYTES_MAX: usize = 512;
 /// The weight of an excerpt, that of each of its values, and the items of a part that it considers.
@@ -61,7 +63,7 @@ pub fn leave_out(
         let Some((result, place)) = result.zip(place_of(index)) else {
             return Cow::Borrowed(step);
         };
-        let mut parts = vec![place.into()];
+        let mut parts = vec![place.into(), NOTICE.into()];
         excerpt(result, 2, &mut { EXCERPT_BYTES }, &mut parts);
         let placeholder = Typed::new(TAG, Value::List(parts));
         Cow::Owned(StepSummary { result: Some(placeholder.into()), ..step.clone() })
