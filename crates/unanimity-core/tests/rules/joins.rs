@@ -117,6 +117,8 @@ struct Owner {
     responses: Vec<RunInput>,
     /// When the function returns, unless it receives a message first.
     timer: Timestamp,
+    /// Until when a slow function keeps the run from doing anything.
+    busy_until: Timestamp,
 }
 
 struct World {
@@ -198,7 +200,7 @@ impl World {
         machine.allow_loans(true);
         let effects = machine.step(self.now, first).unwrap().into();
         let responses = Vec::new();
-        self.owners.push(Owner { id, epoch, machine, effects, responses, timer: self.now });
+        self.owners.push(Owner { id, epoch, machine, effects, responses, timer: self.now, busy_until: self.now });
     }
 
     fn append(&mut self, to: &CoordinationId, message: Arc<Message>) -> Sent {
@@ -347,6 +349,9 @@ impl World {
                 RunInput::Read(Some(Box::new(log)))
             }
             RunEffect::Activate(number, activation) => {
+                if matches!(activation.jobs[..], [Job::Message(_)]) && self.random.chance(25) {
+                    owner.busy_until = self.now + self.random.millis(200, 3_000);
+                }
                 RunInput::Replied(number, self.activate(owner, &activation))
             }
             RunEffect::Send(all) => {
@@ -419,7 +424,7 @@ impl World {
             if may_move && !owner.effects.is_empty() && self.random.chance(3) {
                 self.own(owner.id.clone(), Input::Resumed);
                 self.owners.extend(self.random.chance(50).then_some(owner));
-            } else if self.work(&mut owner) {
+            } else if owner.busy_until > self.now || self.work(&mut owner) {
                 self.owners.push(owner);
             }
         }
@@ -454,7 +459,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
         reported: Vec::new(),
     };
     world.begin(CoordinationRequest::of_dispatcher(&queue(), world.now).unwrap());
-    let mut run = queue();
+    let (mut run, mut to_repeat) = (queue(), Vec::new());
     for number in 0..MESSAGES {
         let message = Text::from(number.to_string());
         let is_start = number == 0 || world.random.chance(70);
@@ -472,8 +477,12 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
             // The next message is certain to be later.
             world.tick();
         }
+        to_repeat.extend(is_accepted.then(|| (run.clone(), message.clone())));
         world.accepted.extend((is_accepted || is_committed).then_some(message));
         world.pause();
+        for (run, message) in to_repeat.iter().rev().take(4) {
+            world.say(run, message);
+        }
     }
     let has_ended = (0..TICKS_MAX).any(|_| {
         world.tick();
