@@ -242,8 +242,9 @@ class _CustomManagerLock:
 class KeyLocks:
     """The locks that a transaction acquires inside its block."""
 
-    def __init__(self, service: ServiceCore, requester_id: str) -> None:
-        """Use the transaction's id as the requester id."""
+    def __init__(self, service: ServiceCore, requester_id: str, opener: object = None) -> None:
+        """Use the transaction's id as the requester id. `opener` has entered its block."""
+        self._opener = opener
         self._service, self._manager = service, service._manager()
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
@@ -254,7 +255,8 @@ class KeyLocks:
     async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
         """Keep protected blocks away from a key or a database, whose locks a restore may need."""
         if (gate := self._service._gate) is not None:
-            self._withdrawals.append(await gate.hold(self._requester_id, store, key, timeout))
+            withdraw = await gate.hold(self._requester_id, store, key, timeout, self._opener)
+            self._withdrawals.append(withdraw)
             await self._keep([])
 
     async def _keep(self, granted: list[ActiveLock]) -> None:

@@ -26,13 +26,13 @@ from ..._exceptions import DeadlockDetected, LockTimeout, ServiceClosed, StoreEr
 from ..._runtime.attempt import CURRENT
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
-from ..._runtime.loop_thread import waiting_thread
 from ..._stores.names import _unwrapped
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
 from ..adapters import is_native_store
 from ..internals import Internals
 from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names
 from .files import OWN_FOLDER, identity_of_folder
+from .holders import Holder
 from .ledger import Ledger, refusal_of_undone
 from .membership import Member, is_in_block, members_around, members_waiting
 from .scopes import (
@@ -129,9 +129,9 @@ class Turn:
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
 
     def join_holds(self) -> None:
-        """Make a block belong to the transactions that its caller has open, and cannot end."""
-        caller = _caller()
-        ids = (id for id, it in self._gate.holders.items() if it == caller)
+        """Make a block belong to the open transactions that cannot end before it does."""
+        times = self.patience.spent, self.patience.left
+        ids = (id for id, it in self._gate.holders.items() if it.awaits_caller(*times))
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
 
     async def try_to_pass(self) -> bool:
@@ -146,6 +146,8 @@ class Turn:
         """Wait until nothing is in the way. Raises LockTimeout or DeadlockDetected."""
         suspicions = 0
         while True:
+            if self.entry.is_block:
+                self.join_holds()
             entries, records, everything = await self._obstacles()
             if not (entries or records):
                 return
@@ -275,8 +277,8 @@ class Gate:
         self.entries = Entries(storage)
         self.warned: set[str] = set()
         """The names of the blocks whose size has been logged."""
-        self.holders: dict[str, object] = {}
-        """The task or thread that has called `hold`, by the id of its entry."""
+        self.holders: dict[str, Holder] = {}
+        """Who has called `hold`, by the id of its entry."""
         self.calls_python = not all(map(is_native_store, service.stores.values()))
         """Whether a request can run code that might begin a block."""
         self._service = ref(service)
@@ -405,7 +407,7 @@ class Gate:
         return self.storage.undone_mark(id) is None and await internals.status_of(id) is not None
 
     async def hold(
-        self, id: str, store: str, key: str | None, seconds: float | None
+        self, id: str, store: str, key: str | None, seconds: float | None, opener: object
     ) -> Callable[[], None]:
         """Pass before a transaction locks a key or a whole database. Returns the withdrawal."""
         outline = self._outlines.get(store)
@@ -419,10 +421,10 @@ class Gate:
             turn = await self._pass(id, writes, seconds, may_repeat=False)
             assert turn is not None, "it has a scope"
             entry, remove = turn.entry.id, partial(self.entries.withdraw, turn.entry)
-        self.holders[entry] = _caller()
+        self.holders[entry] = Holder(opener)
 
         def withdraw() -> None:
-            del self.holders[entry]
+            self.holders.pop(entry).end()
             remove()
 
         return withdraw
@@ -644,10 +646,6 @@ class Gate:
             if {pending[it] for it in waited} - {None, *await internals.processes()}:
                 await internals.call_engine(Coordinator.recover)
             await patience.pause(f"the request {waited[0]}")
-
-
-def _caller() -> object:
-    return asyncio.current_task() if (thread := waiting_thread()) is None else thread.ident
 
 
 async def _fingerprint(block: Member, service: ServiceCore) -> str | None:

@@ -155,8 +155,24 @@ def members_around(journal: Path) -> list[Member]:
 
 def members_waiting(journal: Path) -> list[Member]:
     """Return the blocks that are waiting for the calling thread."""
+    return _waiting_among([it for it in _open if it.journal == journal])
+
+
+def is_awaited_by(thread: int) -> bool:
+    """Whether another thread is waiting for the result of the calling one."""
+    member = Member("", Path())
+    member._thread = thread
+    return bool(_waiting_among([member]))
+
+
+def is_long_wait(waited: float, left: float | None) -> bool:
+    """Whether a wait has lasted so long, or used so much of its time, that it may be mutual."""
+    return waited > _WAIT_SECONDS_MIN or (left is not None and waited >= left)
+
+
+def _waiting_among(members: list[Member]) -> list[Member]:
     caller = threading.get_ident() if (waiting := waiting_thread()) is None else waiting.ident
-    if not (others := [it for it in _open if it.journal == journal and it._thread != caller]):
+    if not (others := [it for it in members if it._thread != caller]):
         return []
     objects = {it.ident: it for it in threading.enumerate()}
     threads = {id: _Activity(objects.get(id), it) for id, it in sys._current_frames().items()}

@@ -21,6 +21,11 @@ class Patience:
         self._backoff = Backoff(*_POLL_SECONDS)
 
     @property
+    def spent(self) -> float:
+        """The time since the start."""
+        return monotonic() - self._began
+
+    @property
     def left(self) -> float | None:
         """The time until the deadline."""
         return None if self._seconds is None else max(0, self._seconds - monotonic() + self._began)

@@ -42,6 +42,7 @@ from ..._types import (
 )
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
+from ..protection.holders import current_caller
 from ..service_locks import KeyLocks, names_held_in
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ class Transaction:
         self._request = request
         self._is_new = is_new
         self._has_begun = False
+        self._opener: object = None
         self._has_ended = False
         self._has_starts = False
         self._start_error: UnanimityError | None = None
@@ -198,7 +200,7 @@ class Transaction:
         name = name_in(self._service.stores, store)
         if self._locks is None:
             await self._service._ready()
-            self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
+            self._locks = self._locks or KeyLocks(self._service, self.coordination_id, self._opener)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         try:
             await self._locks.take(name, checked_text(key, "key", None), mode, timeout_seconds)
@@ -249,7 +251,7 @@ class Transaction:
         name = store_to_enlist(self._service.stores, store, enlisted.database)
         if enlisted.database.name == "SQLite" and self._service._gate is not None:
             # The connection will hold the write lock, and cannot tell which tables it changes.
-            self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
+            self._locks = self._locks or KeyLocks(self._service, self.coordination_id, self._opener)
             await self._locks.exclude_blocks(name, None, _BLOCK_SECONDS)
         await enlisted.begin(name, self._service.stores[name], may_repeat=not self._is_new)
         self._enlisted = enlisted
@@ -320,7 +322,7 @@ class Transaction:
                 "this transaction cannot be used in a workflow, because it would run again after "
                 "a restart; use `async with durable.transaction() as tx:` instead"
             )
-        self._has_begun = True
+        self._has_begun, self._opener = True, current_caller()
         if self._service._coordinator_if_ready() is None:
             await self._start_service()
         if (repairs := self._service._repairs) is not None and repairs.open:
@@ -341,7 +343,7 @@ class Transaction:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._has_ended = True
+        self._has_ended, self._opener = True, None
         try:
             if kind is not None:
                 return await self._roll_back()
