@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 
 # New work gives way to an older waiter for this long. The waiter's blocker may be waiting for it.
 _COURTESY_SECONDS = 2
+# How often the record of a request without a caller is looked for.
+_RECORD_SECONDS = 0.1
 _OPEN_MAX = 100_000
 # See `UNDOABLE_KEY` in `model/notes.rs`.
 _UNDOABLE_KEY = "unanimity.undoable"
@@ -93,7 +95,7 @@ class Passage(Member):
     async def _withdraw_at_end(self, service: ServiceCore) -> None:
         """A request continues if its caller is cancelled."""
         try:
-            await Internals(service).end_of(self._request_id)
+            await _until_answered(Internals(service), self._request_id)
         except ServiceClosed:
             # The request may be draining. The end of the shutdown removes its entry.
             return
@@ -646,6 +648,21 @@ class Gate:
             if {pending[it] for it in waited} - {None, *await internals.processes()}:
                 await internals.call_engine(Coordinator.recover)
             await patience.pause(f"the request {waited[0]}")
+
+
+async def _until_answered(internals: Internals, id: str) -> None:
+    """Wait for the end of a request, or only for the record of an eventual one."""
+    end = asyncio.ensure_future(internals.end_of(id))
+    end.add_done_callback(lambda it: it.cancelled() or it.exception())
+    try:
+        record = None
+        while record is None and not (await asyncio.wait([end], timeout=_RECORD_SECONDS))[0]:
+            with suppress(UnanimityError):
+                record = await internals.describe(id)
+        if record is None or record.coordination_type is not CoordinationType.EVENTUAL_CONSISTENCY:
+            await end
+    finally:
+        end.cancel()
 
 
 async def _fingerprint(block: Member, service: ServiceCore) -> str | None:
