@@ -105,6 +105,10 @@ def chunks_of(file: IO[bytes], size: int, problem: str) -> Iterator[bytes]:
         yield chunk
 
 
+# The lock files whose names no later owner takes.
+_USED_ONCE = (".board", ".owner", ".erasing")
+
+
 class Claim:
     """A file lock whose file is removed with it."""
 
@@ -117,7 +121,10 @@ class Claim:
         """Try to take the lock."""
         # This creates the file with the permissions of its folder.
         _engine.LockFile(self._path)
-        with suppress(FileNotFoundError), self._path.open("rb", buffering=0) as before:
+        with (
+            suppress(FileNotFoundError, *_errors_of_removal()),
+            self._path.open("rb", buffering=0) as before,
+        ):
             lock = _engine.LockFile(self._path)
             # The previous holder may have removed the file in the meantime.
             if lock.try_lock() and os.path.samestat(os.fstat(before.fileno()), self._path.stat()):
@@ -126,7 +133,9 @@ class Claim:
 
     def is_held(self) -> bool:
         """Whether another owner holds the lock. If not, this removes its file."""
-        is_taken = self.take()
+        is_taken = False
+        with suppress(*_errors_of_removal()):
+            is_taken = self.take()
         self.release()
         return not is_taken
 
@@ -135,9 +144,15 @@ class Claim:
         if (lock := self._lock) is not None:
             self._lock = None
             # Windows cannot reopen a file whose removal is pending.
-            if sys.platform != "win32":
-                self._path.unlink(missing_ok=True)
+            if sys.platform != "win32" or self._path.suffix in _USED_ONCE:
+                with suppress(*_errors_of_removal()):
+                    self._path.unlink(missing_ok=True)
             lock.unlock()
+
+
+def _errors_of_removal() -> list[type[OSError]]:
+    """Windows denies access to a file that is being removed, and the removal of an open one."""
+    return [PermissionError] if sys.platform == "win32" else []
 
 
 @lru_cache(maxsize=4096)
