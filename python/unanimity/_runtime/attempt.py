@@ -189,6 +189,8 @@ class Attempt:
     code_type: type[UserCode] = UserCode
     parent: Attempt | None = None
     """The attempt that has requested this one's coordination."""
+    coordination_id: str | None = None
+    """The coordination whose step it executes or compensates."""
     queue: tuple[str, int] | None = None
     """The name and the limit of a queue that decides how many threads such steps need."""
     on_overrun: Callable[[], object] | None = None

@@ -455,6 +455,8 @@ class PythonStore:
         steps = RunningSteps(name, abort)
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])
+        if "compensate_operation" in found:
+            found["compensate_operation"] = partial(steps.compensate, found["compensate_operation"])
         group = group or AttemptGroup()
         methods: dict[str, tuple[object, bool]] = {}
         for own, call in found.items():

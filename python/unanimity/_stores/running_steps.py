@@ -25,7 +25,7 @@ class RunningSteps:
         """Call an async method as a step that can be cancelled."""
         key, attempt = (request.transaction_id, request.operation_id), CURRENT.get()
         assert attempt is not None, "the engine calls this as user code"
-        self._running[key] = attempt
+        self._running[key], attempt.coordination_id = attempt, request.transaction_id
         if request.operation.get("timeout_seconds") is not None:
             attempt.on_overrun = partial(self._overrun, attempt, request, request.attempt)
         try:
@@ -33,6 +33,13 @@ class RunningSteps:
         finally:
             if self._running.get(key) is attempt:
                 del self._running[key]
+
+    async def compensate(self, method: Callable[..., Any], request: Any) -> Any:
+        """Call an async method as a compensation, which an abort does not cancel."""
+        attempt = CURRENT.get()
+        assert attempt is not None, "the engine calls this as user code"
+        attempt.coordination_id = request.transaction_id
+        return await method(request)
 
     def cancel(self, transaction_id: str, operation_id: str) -> None:
         """Cancel a step if it is running."""

@@ -16,14 +16,14 @@ from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
-from weakref import ref
+from weakref import WeakValueDictionary, ref
 
 from ..._base.contexts import asynccontextmanager
 from ..._base.forks import cached_property
 from ..._base.ids import mint
 from ..._engine import RUN_KEY, Coordinator
 from ..._exceptions import DeadlockDetected, LockTimeout, ServiceClosed, StoreError, UnanimityError
-from ..._runtime.attempt import CURRENT
+from ..._runtime.attempt import CURRENT, Attempt
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
 from ..._stores.names import _unwrapped
@@ -182,8 +182,8 @@ class Turn:
             await self._join_through_runs(strangers)
             if self.is_in_outbox:
                 own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
-        if own.is_block and CURRENT.get() is not None:
-            await self._join_choreographies([it for it in met if not it.is_block])
+        if own.is_block:
+            self._join_through_steps([it for it in met if not it.is_block])
         outer = [it for it in everything if it.id in own.parents]
         running = [it for it in outer if it.state == ACTIVE]
         # A failed block waits for the nested ones on its parts, which must be able to finish.
@@ -241,12 +241,18 @@ class Turn:
             run = None if record is None else record.metadata.get(RUN_KEY)
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *self.runs]))
 
-    async def _join_choreographies(self, requests: list[Entry]) -> None:
-        """Their steps come from a bus, without a context, so the caller may be one of them."""
-        for request in (it for it in requests if it.id not in self.entry.parents):
-            record = await Internals(self._gate.service).describe(request.name)
-            if record and record.coordination_type is CoordinationType.SAGA_CHOREOGRAPHY:
-                self.entry.parents.append(request.id)
+    def _join_through_steps(self, requests: list[Entry]) -> None:
+        """The steps of a choreography come from a bus, without the context of their request."""
+        names: set[str] = set()
+        reached = [CURRENT.get()]
+        while reached:
+            if (attempt := reached.pop()) is not None:
+                reached.append(attempt.parent)
+                if (name := attempt.coordination_id) is not None and name not in names:
+                    names.add(name)
+                    reached.append(self._gate.requesters.get(name))
+        ids = (it.id for it in requests if it.name in names)
+        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
 
     async def _clear(self, slot: str, record: Record) -> bool:
         """Restore a block that no process is running. Returns whether it is out of the way."""
@@ -281,6 +287,8 @@ class Gate:
         """The names of the blocks whose size has been logged."""
         self.holders: dict[str, Holder] = {}
         """Who has called `hold`, by the id of its entry."""
+        self.requesters: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
+        """The attempt that has submitted a request, by the request's id."""
         self.calls_python = not all(map(is_native_store, service.stores.values()))
         """Whether a request can run code that might begin a block."""
         self._service = ref(service)
@@ -336,6 +344,8 @@ class Gate:
         """Return the passage of a request that no block concerns. Others need `coordinate`."""
         if not self._stores or not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
             return _FREE
+        if self.calls_python and (attempt := CURRENT.get()) is not None and attempt.group:
+            self.requesters[id] = attempt
         if self._is_used and is_in_block():
             return None
         targets = targets_of(self._outlines, operations)
