@@ -3,6 +3,7 @@
 import random
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,3 +56,14 @@ def test_the_board_of_a_dead_process_holds_up_no_block_and_is_removed():
         assert forked.run([sys.executable, "killed.py"], cwd=Path.cwd()).returncode == 7
         with service.protect("block", files.part("a"), timeout_seconds=30):
             assert not [*Path().glob("*-log/*.board")]
+
+
+def test_windows_keeps_only_the_lock_files_that_are_used_again(monkeypatch):
+    monkeypatch.setattr(sys.modules[Storage.__module__], "sys", SimpleNamespace(platform="win32"))
+    with CoordinationService({"files": FileStore("files")}) as service:
+        with service.protect("block", service.stores["files"].part()), service.transaction() as tx:
+            tx.add("files", "put", key="1", value="")
+        with service.transaction() as tx:
+            tx.add("files", "put", key="2", value="")
+    left = {it.suffix for it in Path("unanimity.db-log").iterdir()}
+    assert left & {".board", ".owner", ".claim"} == {".claim"}

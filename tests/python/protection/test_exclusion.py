@@ -451,6 +451,102 @@ def test_a_blocking_block_does_not_wait_for_the_transaction_around_it():
     assert Path("files/a/1").exists()
 
 
+async def in_group(work):
+    if sys.version_info < (3, 11):
+        return await work
+    async with asyncio.TaskGroup() as group:
+        group.create_task(work)
+
+
+@pytest.mark.parametrize("hold", ["lock", "lock in a task", "enlist"])
+async def test_a_block_does_not_wait_for_a_transaction_that_awaits_its_task(hold, monkeypatch):
+    async def fail():
+        with suppress(Failure):
+            async with service.protect("block", files("a"), facts(), timeout_seconds=20):
+                Path("files/a/2").touch()
+                raise Failure
+
+    async def nested(work):
+        await asyncio.wait_for(asyncio.shield(work), 100)
+
+    monkeypatch.setattr(membership, "is_long_wait", lambda *_: False)
+    with closing(sqlite3.connect("rows.db")) as own:
+        async with opened() as service, service.transaction() as tx:
+            held = tx.enlist(own) if hold == "enlist" else tx.lock("files", "a/1")
+            await (asyncio.create_task(held) if hold == "lock in a task" else held)
+            for run in (asyncio.gather, asyncio.create_task, nested, in_group):
+                await run(fail())
+            tx.add(**put("a/1"))
+    assert {it.name for it in Path("files/a").iterdir()} == {"1", "x"}
+
+
+async def test_a_transaction_can_wait_for_an_event_of_a_block_that_it_has_started():
+    async def block():
+        try:
+            async with service.protect("block", files("a"), timeout_seconds=1):
+                pass
+        finally:
+            has_ended.set()
+
+    has_ended = asyncio.Event()
+    async with opened() as service, service.transaction() as tx:
+        await tx.lock("files", "a/1")
+        task = asyncio.create_task(block())
+        await has_ended.wait()
+        await task
+
+
+def test_a_block_does_not_wait_for_a_transaction_that_awaits_its_thread():
+    def block():
+        with service.protect("block", files("a"), timeout_seconds=10):
+            pass
+
+    service = sync.CoordinationService({"files": sync.FileStore("files")})
+    with service, service.transaction() as tx, ThreadPoolExecutor(1) as pool:
+        tx.lock("files", "a/1")
+        pool.submit(block).result()
+
+
+async def test_a_block_in_the_background_of_a_transaction_waits_for_its_commit(monkeypatch):
+    async def fail():
+        with suppress(Failure):
+            async with service.protect("block", Part("notes", prefix=""), timeout_seconds=None):
+                service.stores["notes"].data["1"] = "torn"
+                raise Failure
+
+    monkeypatch.setattr(membership, "_WAIT_SECONDS_MIN", 1000)
+    async with opened() as service:
+        async with service.transaction() as tx:
+            await tx.lock("notes", "1")
+            task = asyncio.create_task(fail())
+            await until_waiting(service)
+            tx.add(**put("1", "notes"))
+        await task
+        assert service.stores["notes"].data == {"1": "new"}
+
+
+async def test_a_cancelled_eventual_request_holds_up_no_block_for_another_store():
+    class Stuck:
+        async def execute_operation(self, request):
+            await may_end.wait()
+            return OperationResult("store", "SUCCESS")
+
+    may_end, kind = asyncio.Event(), CoordinationType.EVENTUAL_CONSISTENCY
+    async with CoordinationService({"files": FileStore("files"), "stuck": Stuck()}) as service:
+        await service.start()
+        steps = [put("a/1"), {"store": "stuck", "type": "add"}]
+        request = CoordinationRequest("late", kind, ["files", "stuck"], steps, 1000)
+        task = asyncio.create_task(service.coordinate_transaction(request))
+        await asyncio.sleep(0)
+        assert Internals(service).requests_in_flight()
+        task.cancel()
+        try:
+            async with service.protect("block", files("a"), timeout_seconds=20):
+                assert Path("files/a/1").exists()
+        finally:
+            may_end.set()
+
+
 async def test_waiting_requests_do_not_read_each_other(monkeypatch):
     def counting(*, with_requests):
         counts.append(len(found := read(with_requests=with_requests)))
@@ -625,6 +721,67 @@ async def test_a_step_of_a_saga_does_not_wait_for_its_saga(kind):
             steps = [{**it, "compensation": {"type": "delete", "key": "a/1"}} for it in steps]
             request = CoordinationRequest(id, kind, ["files", "library"], steps, 100)
             assert (await service.coordinate_transaction(request)).success
+
+
+class Step:
+    """A store that runs one function."""
+
+    def __init__(self, function, undo=None):
+        self.function, self.undo = function, undo
+
+    async def execute_operation(self, request):
+        await self.function()
+        return OperationResult("store", "SUCCESS")
+
+    async def compensate_operation(self, request):
+        if self.undo is not None:
+            await self.undo()
+        return OperationResult("store", "SUCCESS")
+
+
+def choreograph(service, id, *stores):
+    undo = {"type": "delete", "key": "a/1"}
+    steps = [{**put("a/1", it), "compensation": undo} for it in stores]
+    kind = CoordinationType.SAGA_CHOREOGRAPHY
+    return service.coordinate_transaction(CoordinationRequest(id, kind, [*stores], steps, 30))
+
+
+async def test_a_step_waits_for_another_choreographed_saga():
+    async def pause():
+        has_begun.set()
+        await may_end.wait()
+
+    async def block():
+        with suppress(LockTimeout):
+            async with service.protect("block", files("a"), timeout_seconds=0):
+                entered.append(True)
+
+    has_begun, may_end, entered = asyncio.Event(), asyncio.Event(), []
+    stores = {"files": FileStore("files"), "pause": Step(pause), "library": Step(block)}
+    async with CoordinationService(stores) as service:
+        other = asyncio.create_task(choreograph(service, "other", "files", "pause"))
+        await has_begun.wait()
+        result = await choreograph(service, "own", "library")
+        may_end.set()
+        assert (await other).success and result.success and not entered
+
+
+async def test_a_compensation_or_a_nested_choreography_does_not_wait_for_its_saga():
+    async def block():
+        async with service.protect("block", files("a"), timeout_seconds=0):
+            entered.append(True)
+
+    async def nest():
+        await choreograph(service, "inner", "library")
+
+    async def fail():
+        raise Permanent("no")
+
+    entered = []
+    stores = {"library": Step(block), "nest": Step(nest, undo=block), "fail": Step(fail)}
+    async with CoordinationService({"files": FileStore("files"), **stores}) as service:
+        await choreograph(service, "outer", "files", "nest", "fail")
+    assert len(entered) == 2
 
 
 async def test_a_transaction_on_a_parked_block_leaves_the_restore_to_an_operator():

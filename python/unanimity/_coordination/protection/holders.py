@@ -31,7 +31,7 @@ class Holder:
         self._callers = set()
 
     def awaits_caller(self, waited: float, left: float | None) -> bool:
-        """Whether it is waiting for a block, which has itself waited this long and has time left."""
+        """Whether it is waiting for the current block, given that one's spent and left time."""
         if current_caller() in self._callers or not self._callers.isdisjoint(_awaiting_futures()):
             return True
         if any(membership.is_awaited_by(it) for it in self._callers if isinstance(it, int)):
