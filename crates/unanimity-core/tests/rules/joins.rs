@@ -200,7 +200,15 @@ impl World {
         machine.allow_loans(true);
         let effects = machine.step(self.now, first).unwrap().into();
         let responses = Vec::new();
-        self.owners.push(Owner { id, epoch, machine, effects, responses, timer: self.now, busy_until: self.now });
+        self.owners.push(Owner {
+            id,
+            epoch,
+            machine,
+            effects,
+            responses,
+            timer: self.now,
+            busy_until: self.now,
+        });
     }
 
     fn append(&mut self, to: &CoordinationId, message: Arc<Message>) -> Sent {
