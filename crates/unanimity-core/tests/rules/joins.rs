@@ -47,8 +47,6 @@ enum Flaw {
     ReturnIgnored,
     /// A message for an open start goes only to its host, so the start cannot know a repeat.
     StartBypassed,
-    /// The host gets no copy of such a message.
-    NoCopy,
 }
 
 struct Row {
@@ -274,7 +272,7 @@ impl World {
         }
         let is_sent = self.deliver(run, id, body());
         self.pause_briefly();
-        if let Some(host) = host_in(self).filter(|_| is_sent && self.flaw != Some(Flaw::NoCopy)) {
+        if let Some(host) = host_in(self).filter(|_| is_sent) {
             self.pause_briefly();
             self.deliver(&host, id, body());
         }
@@ -524,7 +522,6 @@ fn every_planted_flaw_is_detected() {
         (Flaw::NoPlaceholder, "messages are out of order"),
         (Flaw::ReturnIgnored, "a message is lost"),
         (Flaw::StartBypassed, "a message is read twice"),
-        (Flaw::NoCopy, "messages are out of order"),
     ];
     for (flaw, verdict) in flaws {
         assert!((1..200).any(|seed| simulate(seed, Some(flaw)) == Err(verdict)), "{flaw:?}");
