@@ -173,6 +173,21 @@ def test_a_forked_worker_that_stops_early_tears_down_its_fixtures(tmp_path, erro
     assert (tmp_path / "stopped").exists() and not (tmp_path / "continued").exists()
 
 
+EXITS = """
+import atexit
+
+def test_exit(tmp_path_factory):
+    (old := tmp_path_factory.getbasetemp().parents[1] / "garbage-old").mkdir()
+    atexit._run_exitfuncs()
+    assert old.exists()
+"""
+
+
+def test_a_forked_worker_leaves_the_temporary_folders_to_its_parent(tmp_path):
+    done = run_pytest(tmp_path, EXITS, "--jobs=2")
+    assert "1 passed" in done.stdout, done.stdout
+
+
 def test_the_matrix_of_servers_names_existing_tests():
     for test in {test for entry in ENTRIES.values() for test in entry.tests}:
         file, _, name = test.partition("[")[0].partition("::")

@@ -116,6 +116,8 @@ class _Worker:
         """Leave the terminal to the parent, and use separate temporary and capture files."""
         folders = self._config._tmp_path_factory
         folders._basetemp = folders.mktemp(f"job-{os.getpid()}", numbered=False)
+        # Workers that delete the folders of earlier runs at the same time would fail.
+        folders._exit_stack.pop_all()
         captures = self._config.pluginmanager.get_plugin("capturemanager")._global_capturing
         for capture in filter(None, (captures.out, captures.err)):
             with tempfile.TemporaryFile() as file:
