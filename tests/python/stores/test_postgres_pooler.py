@@ -17,7 +17,7 @@ from servers.postgres_cluster import PostgresCluster
 from servers.sql_databases import ROUTES, Database
 from suite import sized
 from unanimity import CoordinationService, PrepareRequest, Saga, TransactionAborted, UnanimityError
-from unanimity.stores import FileStore, MemoryStore, PostgresStore
+from unanimity.stores import MemoryStore, PostgresStore
 
 Make = Callable[..., CoordinationService]
 pytestmark = pytest.mark.skipif(find_pgbouncer() is None, reason="pgbouncer is not installed")
@@ -241,27 +241,6 @@ async def test_a_role_that_another_client_has_left_chooses_no_journal(postgres):
         async with CoordinationService({}, journal=dsn):
             pass
     assert not postgres.query(database, f"SELECT 1 FROM pg_tables WHERE schemaname = '{database}'")
-
-
-async def test_a_role_that_another_client_has_left_runs_no_statement_and_stays(postgres, tmp_path):
-    database = postgres.create_database()
-    postgres.query(database, f"CREATE ROLE {database}; CREATE TABLE orders (who text)")
-    insert = {"statement": "INSERT INTO orders VALUES (current_user)"}
-    with PgBouncer(postgres.port, connections=1) as pooler:
-        leave_in_session(dsn := pooler.dsn(database), f"SET ROLE {database}")
-        stores = {"rows": PostgresStore(dsn), "files": FileStore(tmp_path / "files")}
-        async with CoordinationService(stores, journal=tmp_path / "j.db") as service:
-            for others in ([], ["files"]):
-                async with service.transaction() as tx:
-                    tx.add("rows", "execute", key="order", **insert)
-                    for name in others:
-                        tx.add(name, "put", key="order", value="")
-            saga = Saga("saga")
-            saga.step("rows", "execute", insert, compensation=None)
-            assert (await saga.run(service)).success
-            found = await stores["rows"].fetch("SELECT who = session_user AS own FROM orders")
-            assert found == [{"own": True}] * 3
-        assert pooler.query(database, "SELECT current_user").strip() == database
 
 
 @pytest.mark.parametrize("what", ["journal", "store"])

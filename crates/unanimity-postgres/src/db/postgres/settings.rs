@@ -17,9 +17,9 @@ const FACTS: &str = "SELECT pg_backend_pid(), pg_is_in_recovery(), \
      max(reset_val) FILTER (WHERE name = 'synchronous_commit'), \
      max(setting) FILTER (WHERE name = 'search_path' AND setting <> reset_val) FROM pg_settings";
 
-/// Gives the rest of a transaction the role and the `search_path` of the address, whatever another
-/// client of a pooler has left in the session. Both choose the schema. It takes no snapshot.
-pub const OWN_PATH: &str = "SET LOCAL role TO DEFAULT;SET LOCAL search_path TO DEFAULT";
+/// Gives the rest of a transaction the `search_path` of the role or the address, whatever another
+/// client of a pooler has left in the session. It takes no snapshot.
+pub const OWN_PATH: &str = "SET LOCAL search_path TO DEFAULT";
 
 /// Explains why no second set of tables is created beside those that the session's path finds.
 pub fn describe_inherited_path(table: &str, path: &str) -> String {

@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Error};
 use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{
     Connection, ConnectionOptions, OWN_PATH, Server, ServerError, SynchronousCommit, describe,
-    drive, one_sync, rows_of,
+    drive, rows_of,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
@@ -25,7 +25,6 @@ use crate::participants::{DeliveryCall, already};
 use super::gid::{Gid, PREFIX};
 use super::marker::{self, MarkerState};
 use super::receipt;
-use super::session::{Request, internal_batch, pipeline};
 use super::statement::literal;
 use super::transaction::is_lost;
 use super::{Lease, Postgres, Scope, Store};
@@ -250,9 +249,6 @@ async fn end_as_owner(
     let [Some(owner), Some(user)] = &row[..] else {
         return Err("its prepared transaction was just finished by another process".to_owned());
     };
-    if owner == user {
-        return end_with_own_role(lease, &format!("{command} {gid}")).await;
-    }
     let as_owner = async {
         let connected = server.connect_as(owner).await;
         let (client, connection) = connected.map_err(|error| error.message)?;
@@ -272,29 +268,4 @@ async fn end_as_owner(
     );
     tracing::warn!(gid, owner, message, "could not commit or roll back a prepared transaction");
     Err(message)
-}
-
-/// Runs the command despite a role that another client of a pooler has left in the session. The
-/// command cannot be in a transaction with a local role, but a single Sync keeps the session too.
-async fn end_with_own_role(lease: &mut Lease, command: &str) -> Result<bool, String> {
-    let texts = [
-        "BEGIN",
-        "SELECT set_config('unanimity.role', current_setting('role'), false)",
-        "RESET ROLE",
-        "COMMIT",
-        command,
-        "SELECT set_config('role', current_setting('unanimity.role'), false)",
-    ];
-    lease.mark_dirty();
-    let client = &lease.session().client;
-    let mut requests = vec![internal_batch(client, one_sync::BEGIN)];
-    for text in texts {
-        requests.push(Box::pin(client.execute_typed(text, &[])) as Request<'_, u64>);
-    }
-    requests.push(internal_batch(client, one_sync::END));
-    if let Some(error) = pipeline(requests).await.into_iter().find_map(Result::err) {
-        return Err(describe(&error));
-    }
-    lease.mark_clean();
-    Ok(true)
 }

@@ -38,9 +38,9 @@ pub(super) struct QueryWrapper {
 /// time.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: [
-        "BEGIN READ ONLY;SET LOCAL role TO DEFAULT;SET LOCAL search_path TO DEFAULT;\
+        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
          SET LOCAL idle_in_transaction_session_timeout = '10s'",
-        "BEGIN READ ONLY;SET LOCAL role TO DEFAULT;SET LOCAL search_path TO DEFAULT;\
+        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
          SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
     ],
     end: ROLLBACK_AND_UNLOCK,

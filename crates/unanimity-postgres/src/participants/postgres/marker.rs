@@ -101,11 +101,10 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     Ok(note.first().and_then(Option::as_deref).and_then(created_at))
 }
 
-/// Rejects new tables if a pooler's own role or `search_path` chose the schema of earlier ones.
+/// Rejects new tables if a pooler's own `search_path` has chosen the schema of earlier ones.
 async fn check_inherited_path(client: &Client) -> Result<(), String> {
-    let text = "SELECT replace(setting, '$user', current_user) FROM pg_settings \
-                WHERE name = 'search_path' AND to_regclass('unanimity_prepared') IS NOT NULL \
-                AND (setting <> reset_val OR current_user <> session_user)";
+    let text = "SELECT setting FROM pg_settings WHERE name = 'search_path' \
+                AND setting <> reset_val AND to_regclass('unanimity_prepared') IS NOT NULL";
     let answers = client.simple_query(text).await.map_err(|error| describe(&error))?;
     let path = rows_of(&answers).next().and_then(|row| row.get(0));
     path.map_or(Ok(()), |path| Err(describe_inherited_path(TABLE, path)))

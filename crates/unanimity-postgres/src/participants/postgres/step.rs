@@ -25,7 +25,7 @@ use super::executions::{Executions, value_rows};
 use super::prepared::{BEFORE_COMMIT, FORGET_IDS};
 use super::returning::{self, ReadError};
 use super::statement::literal;
-use super::transaction::{SessionSnapshot, is_lost, own_settings, roll_back};
+use super::transaction::{SHOW, SessionSnapshot, is_lost, roll_back};
 use super::{Lease, Postgres, StepAttempt};
 
 /// The table that holds the barrier rows.
@@ -55,8 +55,8 @@ impl StepDialect<Self> for Postgres {
         let session = lease.session();
         let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
         let text = format!(
-            "BEGIN;{};{forget};{};{}SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
-            own_settings(),
+            "BEGIN;{OWN_PATH};{forget};{};{}{SHOW};\
+             SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
             session.timeouts(step.left),
             session.keeping_timeouts(),
             literal(&lock_name(step)),

@@ -460,7 +460,7 @@ impl<'a> Transaction<'a> {
         let forget = if self.forgets_ids(session) { FORGET_IDS } else { "" };
         // Nor can the isolation level be set after a savepoint.
         let keep = if chooses_modes { "" } else { session.keeping_timeouts() };
-        let settings = format!("{forget};{chain}{};{timeouts};{short_waits}{keep}", own_settings());
+        let settings = format!("{forget};{chain}{OWN_PATH};{timeouts};{short_waits}{keep}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         // A pooler may lose the response to a message that is pipelined after a commit, so the
         // transactions that precede this one share their message with its BEGIN.
@@ -545,14 +545,12 @@ pub struct SessionSnapshot {
     role: String,
 }
 
-/// Returns [`OWN_PATH`] with the SQL from whose results a [`SessionSnapshot`] is read. PostgreSQL
-/// takes no data snapshot for SHOW, so a later statement can still set the isolation level.
-pub(super) fn own_settings() -> String {
-    format!("SHOW role;{OWN_PATH};SHOW search_path")
-}
+/// The SQL from whose results a [`SessionSnapshot`] is read. PostgreSQL takes no data snapshot for
+/// SHOW, so a later statement can still set the isolation level.
+pub(super) const SHOW: &str = "SHOW search_path;SHOW role";
 
 impl SessionSnapshot {
-    /// Reads the snapshot from the results of [`own_settings`].
+    /// Reads the snapshot from the results of [`SHOW`].
     pub(super) fn read<'m>(
         session: &Session,
         left: Duration,
@@ -589,9 +587,8 @@ impl SessionSnapshot {
             "RESET ALL".to_owned()
         } else {
             format!(
-                "SET LOCAL role TO DEFAULT;SET LOCAL client_encoding = 'UTF8';\
-                 SELECT set_config('search_path', {path}, false) \
-                 WHERE current_setting('search_path') <> {path}"
+                "SET LOCAL client_encoding = 'UTF8';SELECT set_config('search_path', {path}, \
+                 false) WHERE current_setting('search_path') <> {path}"
             )
         };
         format!(
