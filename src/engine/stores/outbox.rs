@@ -44,8 +44,9 @@ pub trait OutboxGate: Debug + Send + Sync {
 
 /// The response of an [`OutboxGate`].
 pub enum Passage {
-    /// Submit the request with this attachment, and keep the guard until the outbox has an answer.
-    Open(Option<Attachment>, Box<dyn Any + Send>),
+    /// Submit the request, to which the gate may have added internal metadata, with this
+    /// attachment. Keep the guard until the outbox has an answer.
+    Open(Arc<CoordinationRequest>, Option<Attachment>, Box<dyn Any + Send>),
     /// Leave the request in the outbox, for this reason.
     Closed(String),
 }
@@ -91,11 +92,11 @@ impl OutboxSink for Sink {
         let Some(gate) = &core.ports.options.outbox_gate else {
             return submit(&core, request, None, reply);
         };
-        let (core, passing) = (Weak::clone(&self.0), Arc::clone(&request));
+        let core = Weak::clone(&self.0);
         let passed = move |passage| match (passage, core.upgrade()) {
             (Passage::Closed(reason), _) => reply.send(Acceptance::Later(reason)),
             (Passage::Open(..), None) => reply.send(service_gone()),
-            (Passage::Open(attachment, guard), Some(core)) => {
+            (Passage::Open(request, attachment, guard), Some(core)) => {
                 let reply = reply.from_answer(move |acceptance| {
                     drop(guard);
                     acceptance
@@ -103,7 +104,7 @@ impl OutboxSink for Sink {
                 submit(&core, request, attachment, reply);
             }
         };
-        gate.pass(passing, Reply::new(passed));
+        gate.pass(request, Reply::new(passed));
     }
 }
 

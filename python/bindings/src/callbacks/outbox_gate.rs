@@ -15,7 +15,9 @@ use unanimity::base::reply::Reply;
 use unanimity::base::sync::lock;
 use unanimity::db::lock_file::LockFile;
 use unanimity::engine::stores::outbox::{OutboxGate, Passage};
+use unanimity::model::notes::UNDOABLE_KEY;
 use unanimity::model::request::{CoordinationRequest, CoordinationType};
+use unanimity::model::value::Value;
 
 use crate::callbacks::call::{Argument, CallReply, Caller, Method};
 use crate::threading::bridge::Shared;
@@ -70,36 +72,49 @@ impl std::fmt::Debug for PythonGate {
 impl OutboxGate for PythonGate {
     fn pass(&self, request: Arc<CoordinationRequest>, reply: Reply<Passage>) {
         if !request.stores.iter().any(|it| self.stores.iter().any(|name| name == it.as_str())) {
-            return reply.send(Passage::Open(None, Box::new(())));
+            return reply.send(Passage::Open(request, None, Box::new(())));
         }
         // Other kinds are accepted only after their steps, which may begin the first block.
         if request.kind == CoordinationType::EventualConsistency
             && let Some(file) = self.before_first_block()
         {
-            return reply.send(Passage::Open(None, Box::new(file)));
+            return reply.send(Passage::Open(request, None, Box::new(file)));
         }
+        let passing = Arc::clone(&request);
         let arguments = move |py: Python<'_>| {
             let operations = request.operations.iter().map(|it| from_value(py, &it.body));
             let operations = operations.collect::<PyResult<Vec<_>>>()?;
             (request.id.as_str(), operations).into_pyobject(py).map(Bound::<PyTuple>::unbind)
         };
         let bridge = Arc::clone(&self.bridge);
-        let reply = CallReply::Callback(Box::new(move |it| reply.send(passage_of(&bridge, it))));
+        let reply =
+            CallReply::Callback(Box::new(move |it| reply.send(passage_of(&bridge, passing, it))));
         self.admit.call(Argument::Made(Box::new(arguments)), TIMEOUT, reply);
     }
 }
 
-/// The answer is a reason to wait, or the request's context and the function that withdraws it.
-fn passage_of(bridge: &Arc<Shared>, answer: Result<&Bound<'_, PyAny>, String>) -> Passage {
+/// The answer is a reason to wait, or else the request's context, the function that withdraws it,
+/// and whether a block may undo it.
+fn passage_of(
+    bridge: &Arc<Shared>,
+    mut request: Arc<CoordinationRequest>,
+    answer: Result<&Bound<'_, PyAny>, String>,
+) -> Passage {
     let answer = match answer {
         Ok(answer) => answer,
         Err(message) => return Passage::Closed(message),
     };
-    let Ok((context, withdraw)) = answer.extract::<(Py<PyAny>, Py<PyAny>)>() else {
+    let Ok((context, withdraw, is_undoable)) = answer.extract::<(Py<PyAny>, Py<PyAny>, bool)>()
+    else {
         return Passage::Closed(answer.to_string());
     };
+    if is_undoable && let Value::Map(notes) = &mut Arc::make_mut(&mut request).metadata {
+        notes.retain(|(key, _)| key != UNDOABLE_KEY);
+        notes.push((UNDOABLE_KEY.into(), Value::Bool(true)));
+    }
     let withdraw = Method::new(bridge, withdraw, true, "the gate of protected blocks", "withdraw");
-    Passage::Open(Some(Arc::new(Caller::new(context, Vec::new()))), Box::new(Withdrawal(withdraw)))
+    let caller = Arc::new(Caller::new(context, Vec::new()));
+    Passage::Open(request, Some(caller), Box::new(Withdrawal(withdraw)))
 }
 
 /// Calls its method when it is dropped.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -73,6 +73,9 @@ _FREE = nullcontext()
 
 class Passage(Member):
     """A context manager around the submission of a request that has passed, and the wait for it."""
+
+    is_undoable = False
+    """Whether a restore may free its id. Every origin must then submit it with `_UNDOABLE_KEY`."""
 
     def __init__(self, gate: Gate, id: str, request_id: str, withdraw: Callable[[], None]) -> None:
         """Take over the entry with this id."""
@@ -474,13 +477,13 @@ class Gate:
             return _not_started(request, error)
         if turn is None:
             return await submit(request)
-        with self._passage_after(turn):
+        with (passage := self._passage_after(turn)):
             if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
                 return refusal
             await self.reopen_folders([it.store for it in writes], creates=False)
             unsure = await self._add_to_ledgers(turn, writes)
-            if turn.blocks and isinstance(request.metadata, dict):
-                request = replace(request, metadata={**request.metadata, _UNDOABLE_KEY: True})
+            if passage.is_undoable and isinstance(given := request.metadata or {}, Mapping):
+                request = replace(request, metadata={**given, _UNDOABLE_KEY: True})
             result = await submit(request)
             for block, before in unsure:
                 if result.success and before and before == await _fingerprint(block, service):
@@ -490,7 +493,7 @@ class Gate:
     def _passage_after(self, turn: Turn) -> Passage:
         entry = turn.entry
         passage = Passage(self, entry.id, entry.name, partial(self.entries.withdraw, entry))
-        passage.parents = entry.parents
+        passage.parents, passage.is_undoable = entry.parents, bool(turn.blocks)
         return passage
 
     async def passage_of(

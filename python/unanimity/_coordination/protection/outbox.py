@@ -10,6 +10,7 @@ from weakref import ref
 from ..._exceptions import UnanimityError
 from ..._stores.names import _unwrapped
 from ..internals import Internals
+from .gate import Passage
 from .scopes import kind_of
 from .storage import Storage
 
@@ -32,8 +33,8 @@ class OutboxGate:
 
     async def admit(
         self, id: str, operations: list[Any]
-    ) -> str | tuple[Context, Callable[[], Awaitable[None]]]:
-        """Return why a request must wait, or its context and the function that withdraws it."""
+    ) -> str | tuple[Context, Callable[[], Awaitable[None]], bool]:
+        """Return why a request must wait, or its context, its withdrawal and `is_undoable`."""
 
         async def withdraw() -> None:
             context.run(passage.__exit__, None, None, None)
@@ -45,4 +46,4 @@ class OutboxGate:
         except (UnanimityError, OSError) as error:
             return str(error)
         (context := Context()).run(passage.__enter__)
-        return context, withdraw
+        return context, withdraw, isinstance(passage, Passage) and passage.is_undoable
