@@ -316,6 +316,9 @@ class NativeStore:
         statement: str,
         given: Sequence[Any],
     ) -> None: ...
+    def clear(
+        self, bridge: Bridge, future: Future[None], transactions: list[tuple[str, list[str]]]
+    ) -> None: ...
     def raise_token_floor(
         self, bridge: Bridge, future: Future[None], resource: str, token: int, keys: str
     ) -> None: ...

@@ -248,6 +248,9 @@ class NativeStore(IStorageStore):
         """Undo one operation using its `compensation`. A repeated call has no effect."""
         return await self._step(request, undo=True)
 
+    async def _clear_native(self, transactions: list[tuple[str, list[str]]]) -> None:
+        await call_engine(self._native.clear, transactions)
+
     async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
         await call_engine(self._native.raise_token_floor, resource, token, keys)
 

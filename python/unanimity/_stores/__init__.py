@@ -450,8 +450,9 @@ class PythonStore:
             found["apply_event"] = positions.wrap(name, found["apply_event"], read)
         if "apply_event" in found:
             found["apply_event"] = as_projection(name, found["apply_event"])
-        if (raise_floor := getattr(type(store), "_raise_token_floor", None)) is not None:
-            found["_raise_token_floor"] = partial(raise_floor, store)
+        for own in ("_raise_token_floor", "_clear_native"):
+            if (private := getattr(type(store), own, None)) is not None:
+                found[own] = partial(private, store)
         steps = RunningSteps(name, abort)
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])

@@ -575,6 +575,28 @@ async def test_an_undone_transaction_with_a_generated_id_runs_again():
     assert Path("files/a/1").exists()
 
 
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.TWO_PHASE_COMMIT, CoordinationType.EVENTUAL_CONSISTENCY]
+)
+async def test_an_undone_request_runs_again_in_a_subclass_of_a_store(kind):
+    class Audited(FileStore):
+        async def commit_transaction(self, transaction_id):
+            return await super().commit_transaction(transaction_id)
+
+    async def write():
+        await commit(service, "own", put("a/1"), coordination_type=kind)
+        await service.wait_for("own")
+
+    async with CoordinationService({"files": Audited("files")}) as service:
+        with suppress(Failure):
+            async with service.protect("block", files("a")):
+                await write()
+                raise Failure
+        assert not Path("files/a/1").exists()
+        await write()
+    assert Path("files/a/1").exists()
+
+
 async def test_a_waiting_block_leaves_its_name_to_a_nested_one():
     async def request():
         await has_begun.wait()
@@ -829,7 +851,8 @@ async def test_dead_blocks_are_restored_from_the_inside_before_a_transaction(nam
 
 
 REPEATED = """
-import contextlib, os, sqlite3, time
+import contextlib, os, sqlite3, sys, time
+from unanimity import CoordinationRequest, CoordinationType
 from unanimity.staged import StagedStore
 from unanimity.stores import Part
 from unanimity.sync import CoordinationService, SqliteStore
@@ -852,28 +875,41 @@ class Notes(StagedStore):
                 os._exit(7)
             time.sleep(0.01)
 
-def commit(id):
-    with service.transaction(id) as tx:
-        tx.add("rows", "execute", statement=f"INSERT INTO facts (id) VALUES ('{id}')")
-        tx.add("notes", "put", key=id, value=1)
+def commit(id, origin="caller"):
+    insert = f"INSERT INTO facts (id) VALUES ('{id}')"
+    steps = [{"store": "rows", "type": "execute", "statement": insert}]
+    steps += [{"store": "notes", "type": "put", "key": id, "value": 1}]
+    kind = CoordinationType.TWO_PHASE_COMMIT
+    request = CoordinationRequest(id, kind, ["rows", "notes"], steps, 100)
+    if origin == "caller":
+        return service.coordinate_transaction(request).raise_for_state()
+    with contextlib.closing(sqlite3.connect("outbox.db", timeout=100)) as connection:
+        with connection:
+            outbox.outbox(connection, request)
+        service.wait_for(id).raise_for_state()
+        while connection.execute("SELECT id FROM unanimity_outbox").fetchall():
+            time.sleep(0.01)
 
 IS_CLEAN = (
     "SELECT count(*) = 2 AND 'other' NOT IN (SELECT transaction_id FROM unanimity_applied) "
     "FROM facts"
 )
 data, rows, own = {}, SqliteStore("rows.db"), sqlite3.connect("rows.db", check_same_thread=False)
-service = CoordinationService({"rows": rows, "notes": Notes("notes.db")})
+outbox = SqliteStore("outbox.db", serves_outbox=True)
+service = CoordinationService({"rows": rows, "notes": Notes("notes.db"), "outbox": outbox})
 with contextlib.suppress(KeyError), service.protect("job", rows.part("facts"), Part("notes")):
-    commit("payment")
+    commit("payment", sys.argv[1])
     raise KeyError
 commit("other")
 commit("payment")
 """
 
 
-async def test_the_cleanup_of_an_undone_transaction_spares_its_repetition():
+@pytest.mark.parametrize("origin", ["caller", "outbox"])
+async def test_the_cleanup_of_an_undone_transaction_spares_its_repetition(origin):
     Path("killed.py").write_text(REPEATED)
-    done = await asyncio.to_thread(forked.run, [sys.executable, "killed.py"], cwd=Path.cwd())
+    command = [sys.executable, "killed.py", origin]
+    done = await asyncio.to_thread(forked.run, command, cwd=Path.cwd())
     assert done.returncode == 7
     # Without its marker, the store would tell recovery that it never prepared the transaction.
     with closing(sqlite3.connect("rows.db")) as own:

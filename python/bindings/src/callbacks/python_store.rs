@@ -44,6 +44,8 @@ pub(crate) struct PythonStore {
     compensate: Option<Arc<Method>>,
     apply: Option<Arc<Method>>,
     forget: Option<Arc<Method>>,
+    /// Clears the native store whose methods it overrides.
+    clear_native: Option<Arc<Method>>,
     raise_floor: Option<Arc<Method>>,
     /// Cancels a running step.
     cancel: Arc<Method>,
@@ -89,6 +91,7 @@ impl PythonStore {
             compensate: method("compensate_operation"),
             apply: method("apply_event"),
             forget: method("forget_transactions"),
+            clear_native: method("_clear_native"),
             raise_floor: method("_raise_token_floor"),
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
@@ -288,6 +291,21 @@ impl Participant for PythonStore {
     }
 
     fn clear(&self, over: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+        let reply = match self.clear_native.clone() {
+            None => reply,
+            Some(method) => {
+                let ended: Vec<_> = over
+                    .iter()
+                    .map(|it| (it.id.as_str().to_owned(), it.operations.clone()))
+                    .collect();
+                let make: MakeArguments =
+                    Box::new(move |py| Ok((ended,).into_pyobject(py)?.unbind()));
+                Reply::new(move |forgotten: Result<(), ParticipantError>| match forgotten {
+                    Ok(()) => clean_up(&method, make, reply),
+                    Err(error) => reply.send(Err(error)),
+                })
+            }
+        };
         let Some(method) = &self.forget else { return reply.send(Ok(())) };
         let make: MakeArguments = Box::new(move |py| {
             let ids: Vec<&str> = over.iter().map(|over| over.id.as_str()).collect();

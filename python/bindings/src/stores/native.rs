@@ -18,8 +18,8 @@ use unanimity::model::request::{CoordinationRequest, HOP_KEY, RequestParts};
 use unanimity::model::step::{StepAnswer, StepResults, TransientCause, Work};
 use unanimity::model::value::Value;
 use unanimity::participants::{
-    self, DeliveryCall, ExecuteCall, KeyPage, NAMED_PARAMETERS, Participant, ParticipantError,
-    PrepareCall, Rows,
+    self, DeliveryCall, EndedCoordination, ExecuteCall, KeyPage, NAMED_PARAMETERS, Participant,
+    ParticipantError, PrepareCall, Rows,
 };
 use unanimity::protocol::token_floor::TokenFloor;
 
@@ -207,6 +207,21 @@ impl NativeStore {
 
     fn purge(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
         self.ask(bridge, future, none, |reply| self.store.purge(reply))
+    }
+
+    /// Removes the markers and steps of transactions, each given with the ids of its operations.
+    fn clear(
+        &self,
+        bridge: &Bound<'_, Bridge>,
+        future: Py<PyAny>,
+        transactions: Vec<(String, Vec<String>)>,
+    ) -> PyResult<()> {
+        let mut ended = Vec::with_capacity(transactions.len());
+        for (id, operations) in transactions {
+            let id = CoordinationId::new(&id).map_err(|it| errors::invalid(bridge.py(), it))?;
+            ended.push(EndedCoordination { id, operations });
+        }
+        self.ask(bridge, future, none, |reply| self.store.clear(ended, reply))
     }
 
     fn raise_token_floor(
