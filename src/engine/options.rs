@@ -30,6 +30,8 @@ pub struct Options {
     /// The maximum time that a new coordination waits for its locks
     /// (`lock_acquisition_timeout_seconds`), or `None` to use its own timeout.
     pub lock_timeout: Option<Duration>,
+    /// The limit for a wait that is extended beyond `lock_timeout` (`max_wait_time_seconds`).
+    pub lock_wait_max: Duration,
     /// The initial delay before a delivery is retried.
     pub retry_base: Duration,
     /// The maximum delay before a delivery is retried.
@@ -69,6 +71,7 @@ impl Default for Options {
             concurrent_max: 100,
             queued_max: 10_000,
             lock_timeout: None,
+            lock_wait_max: Duration::MAX,
             retry_base: Duration::from_millis(50),
             retry_cap: Duration::from_secs(30),
             projection_attempts_max: 8,

@@ -45,6 +45,14 @@ if TYPE_CHECKING:
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
 
 
+class _Default(int):
+    """A number that is distinct from an equal one that a caller passes."""
+
+
+KEY_TIMEOUT = _Default(30)
+"""The default timeout of `tx.lock`. Only this one is extended to outlast a silent session."""
+
+
 @dataclass
 class _Requester:
     """The identity that the nested blocks of one task share."""
@@ -278,7 +286,7 @@ class KeyLocks:
         if isinstance(manager, NativeLockManager):
             with showing_wait(self._service, id):
                 granted = await (
-                    manager._acquire_many(wishes, id, timeout, is_of_transaction=True)
+                    manager._acquire_many(wishes, id, timeout, may_extend=timeout is KEY_TIMEOUT)
                     if manager._is_own("acquire_many")
                     else manager.acquire_many(wishes, id, timeout)
                 )

@@ -197,7 +197,7 @@ impl EngineState {
         let requester = RequesterId::from(id);
         // A resumed coordination has no timeout and waits until it has its locks.
         let timeout_max = core.ports.options.lock_timeout;
-        let time_left = timeout.unwrap_or_default();
+        let time_left = timeout.unwrap_or_default().min(core.ports.options.lock_wait_max);
         let timeout = timeout.map(|timeout| timeout_max.map_or(timeout, |max| timeout.min(max)));
         let may_wait = entry.locks.may_wait || entry.locks.is_resumed;
         let timeout = if may_wait { timeout } else { Some(Duration::ZERO) };

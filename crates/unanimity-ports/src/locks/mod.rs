@@ -120,8 +120,8 @@ pub struct OpenLock {
 pub struct Terms {
     /// Locks of this process that the server should confirm in the same request.
     pub under: Vec<LockId>,
-    /// How long the wait may exceed its timeout, if the holder's coordination has finished and only
-    /// its session has yet to expire.
+    /// How long the wait may exceed its timeout, if it has been blocked by a process that has gone
+    /// silent, and whose session must expire first.
     pub extension: Duration,
 }
 

@@ -159,15 +159,15 @@ impl LockManager {
     }
 
     /// Requests several locks, all or nothing. Returns a list of `ActiveLock` in request order, or
-    /// a `LockWait` for it. Raises if the locks are not granted. A transaction's request may wait
-    /// for half as long again, as the engine's does.
+    /// a `LockWait` for it. Raises if the locks are not granted. If `may_extend` is set, it may
+    /// wait for half as long again, as the engine's requests do.
     fn hold_many(
         &self,
         py: Python<'_>,
         wishes: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
         requester: &Bound<'_, PyAny>,
         limits: (Bound<'_, PyAny>, Option<f64>),
-        is_of_transaction: bool,
+        may_extend: bool,
     ) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         let (timeout, lease) = limits;
@@ -188,7 +188,9 @@ impl LockManager {
             first.requester.clone(),
             Shape::Many(convert::order(&requests)),
         );
-        let extension = first.timeout.filter(|_| is_of_transaction).unwrap_or_default() / 2;
+        let timeout = first.timeout.filter(|_| may_extend).unwrap_or_default();
+        let spare = self.bounds.wait_max.unwrap_or(Duration::MAX).saturating_sub(timeout);
+        let extension = spare.min(timeout / 2);
         let terms = Terms { under: Vec::new(), extension };
         let grants = |acquired: Result<Acquired, LockError>| acquired.map(|it| it.grants);
         let id =

@@ -236,6 +236,7 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
         prepare_timeout: prepare,
         commit_timeout: seconds(config, "commit_phase_timeout_seconds", default.commit_timeout)?,
         lock_timeout: Some(lock_timeout(config, prepare.max(LOCK_TIMEOUT))?),
+        lock_wait_max: seconds(config, "max_wait_time_seconds", default.lock_wait_max)?,
         concurrent_max: number(config, "max_concurrent_coordinations")?
             .unwrap_or(default.concurrent_max),
         queued_max: number(config, "max_queued_coordinations")?.unwrap_or(default.queued_max),

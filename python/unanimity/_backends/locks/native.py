@@ -244,7 +244,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         requester_id: str,
         timeout_seconds: float | None,
         lease_seconds: float | None = None,
-        is_of_transaction: bool = False,
+        may_extend: bool = False,
     ) -> list[ActiveLock]:
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
@@ -253,7 +253,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
         try:
             answer = self._native.hold_many(
-                pairs, requester_id, (timeout_seconds, lease_seconds), is_of_transaction
+                pairs, requester_id, (timeout_seconds, lease_seconds), may_extend
             )
             if isinstance(answer, _engine.LockWait):
                 answer = await self._await_grant(answer, requester_id)

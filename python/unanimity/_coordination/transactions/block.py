@@ -43,7 +43,7 @@ from ..._types import (
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
 from ..protection.holders import current_caller
-from ..service_locks import KeyLocks, names_held_in
+from ..service_locks import KEY_TIMEOUT, KeyLocks, names_held_in
 
 if TYPE_CHECKING:
     from ..protocols import Workflow
@@ -167,7 +167,7 @@ class Transaction:
         key: str,
         *,
         shared: bool = False,
-        timeout_seconds: float | None = 30,
+        timeout_seconds: float | None = KEY_TIMEOUT,
     ) -> None:
         """Lock a key until the transaction finishes, like SELECT ... FOR UPDATE.
 

@@ -24,7 +24,6 @@ use super::batch::{Batch, Checks};
 use super::grant::Watch;
 use super::lock_node::{AttemptError, LockNode, attempt_error, rediscover};
 use super::node_data::{Details, as_millis_u64, token_of};
-use super::orphans::is_behind_finished;
 use super::session::{Session, describe};
 use super::shared::{InFlight, SharedManager};
 
@@ -65,20 +64,12 @@ struct Attempt {
 }
 
 /// How far an attempt has come.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 struct Progress {
-    /// The node that is known to be blocked.
-    blocked: Option<Blocked>,
+    /// The index of the node that is known to be blocked.
+    blocked: Option<usize>,
     /// When the attempt last completed a step.
     at: Instant,
-}
-
-#[derive(Clone)]
-struct Blocked {
-    index: usize,
-    session: Arc<Session>,
-    container: String,
-    tag: String,
 }
 
 enum Failure {
@@ -129,7 +120,7 @@ impl Acquisition {
                     received => Some(received.unwrap_or(LockError::Closed)),
                 },
                 Err(Failure::Attempt(AttemptError::Blocked) | Failure::TimedOut) => {
-                    let blocked = progress.borrow().blocked.as_ref().map(|it| it.index);
+                    let blocked = progress.borrow().blocked;
                     Some(self.timeout_error(blocked.map(|at| &attempt.nodes[at])).await)
                 }
                 Err(Failure::Attempt(AttemptError::Refused(error))) => {
@@ -148,9 +139,10 @@ impl Acquisition {
 
     fn new_attempt(&self) -> Attempt {
         let (shared, now) = (&self.shared, clock::now());
+        let session_timeout = shared.sessions.server.options.session_timeout;
         let node = |at: &usize| {
             let request = &self.requests[*at];
-            let details = Details::of(request, now, shared.owner.clone());
+            let details = Details::of(request, now, shared.owner.clone(), session_timeout);
             LockNode::new(shared.sessions.server.clone(), details, request.mode, shared.next_tag())
         };
         let nodes: Vec<LockNode> = self.order.iter().map(node).collect();
@@ -203,13 +195,9 @@ impl Acquisition {
     ) -> Result<usize, AttemptError> {
         let Attempt { nodes, watches, checks, in_flight } = attempt;
         let may_wait = self.timeout != Some(Duration::ZERO);
-        let blocked = |index: usize, node: &LockNode| {
-            let (container, tag) = (node.container.clone(), node.tag.clone());
-            Some(Blocked { index, session: Arc::clone(session), container, tag })
-        };
         let node = &nodes[first];
         if node.path.is_none() && session.containers.is_exhausted(&node.container) {
-            progress.send_modify(|it| it.blocked = blocked(first, node));
+            progress.send_modify(|it| it.blocked = Some(first));
             if !may_wait {
                 return Err(AttemptError::Blocked);
             }
@@ -235,8 +223,7 @@ impl Acquisition {
         };
         let may_close_cycle = earlier.iter().any(|it| !it.mode.is_intent() || it.is_waited_for());
         self.shared.note_waiting(self.wait, node, may_close_cycle);
-        let place = blocked(next, node);
-        let on_blocked = || progress.send_modify(|it| it.blocked.clone_from(&place));
+        let on_blocked = || progress.send_modify(|it| it.blocked = Some(next));
         node.wait(session, may_wait, own_watch, on_blocked).await?;
         let paths = earlier.iter().rev().take(CHECKS_MAX).filter_map(|it| it.path.clone());
         checks.earlier = paths.collect();
@@ -260,20 +247,15 @@ impl Acquisition {
         let until = self.timeout.and_then(|timeout| self.started.checked_add(timeout));
         let Some(until) = until else { return std::future::pending().await };
         sleep_until(until.into()).await;
-        let mut extension = self.terms.extension;
+        // The session may have expired just now, so it need not block the request any more.
+        let is_stalled = self.shared.state().wire.stalled.contains(&self.wait);
+        if is_stalled {
+            sleep(self.terms.extension.saturating_sub(until.elapsed())).await;
+        }
         loop {
-            let Progress { blocked, at } = progress.borrow_and_update().clone();
-            if let Some(Blocked { session, container, tag, .. }) = blocked {
-                let end = until + std::mem::take(&mut extension);
-                let patience = RESPONSE_MIN.min(end.saturating_duration_since(Instant::now()));
-                if patience.is_zero() {
-                    return;
-                }
-                let asking = is_behind_finished(&session, &container, &tag);
-                if timeout(patience, asking).await == Ok(true) {
-                    sleep_until(end.into()).await;
-                }
-                continue;
+            let Progress { blocked, at } = *progress.borrow_and_update();
+            if blocked.is_some() {
+                return;
             }
             // The session's own error comes first, because it says why there is no response.
             let deadline = self.connect_deadline().max(at + RESPONSE_MIN);

@@ -4,10 +4,11 @@
 //! from the node names which nodes hold the lock. `acquisition` drives a request to completion,
 //! `batch` creates its `lock_node`s, and `grant` waits for one that is blocked. `containers` has
 //! their parents. `shared` has the nodes of this process's locks, and handles their release and
-//! loss; `orphans` handles those of dead processes. `session_manager` opens each `session` of the
-//! `session_pool` and detects when it ends, and `tunnel` encrypts its connections. `snapshot` reads
-//! all queues for status queries, and `detector` searches them for deadlocks. The driver's lock
-//! recipe is not used, because it leaks nodes when cancelled and has no lock modes.
+//! loss; `orphans` handles those of dead processes, and `presence` finds silent ones.
+//! `session_manager` opens each `session` of the `session_pool` and detects when it ends, and
+//! `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
+//! `detector` searches them for deadlocks. The driver's lock recipe is not used, because it leaks
+//! nodes when cancelled and has no lock modes.
 //!
 //! Invariants: the nodes are the source of truth for lock ownership. A held lock has a node whose
 //! session is valid by the local clock. The audit deletes this process's nodes that belong to no
@@ -23,6 +24,7 @@ mod node_data;
 mod options;
 mod orphans;
 mod path;
+mod presence;
 mod queue;
 mod session;
 mod session_manager;
@@ -226,6 +228,7 @@ impl SharedManager {
             shared.step(|state| {
                 state.wire.cancellations.remove(&wait);
                 state.wire.blocked.remove(&wait);
+                state.wire.stalled.remove(&wait);
                 if let Err(error) = result {
                     state.client.fail(wait, error);
                 }

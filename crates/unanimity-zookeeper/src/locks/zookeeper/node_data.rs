@@ -37,6 +37,10 @@ pub(super) struct Details {
     pub(super) journal: Option<ClusterId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) owner: Option<Arc<Owner>>,
+    /// The session timeout that the manager asked for. Older releases record none, and have no
+    /// presence nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) session_ms: Option<u64>,
 }
 
 /// The process that has created a node.
@@ -60,7 +64,12 @@ impl Owner {
 }
 
 impl Details {
-    pub(super) fn of(request: &LockRequest, now: Timestamp, owner: Option<Arc<Owner>>) -> Self {
+    pub(super) fn of(
+        request: &LockRequest,
+        now: Timestamp,
+        owner: Option<Arc<Owner>>,
+        session_timeout: Duration,
+    ) -> Self {
         Self {
             resource: request.resource.clone(),
             requester: request.requester.clone(),
@@ -72,6 +81,7 @@ impl Details {
             token: None,
             journal: request.journal.clone(),
             owner,
+            session_ms: Some(as_millis_u64(session_timeout)),
         }
     }
 

@@ -7,13 +7,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::sync::Notify;
 use zookeeper_client::Error;
 
 use super::node_data::{Details, Owner};
-use super::path::{INSTANCE_DIGITS, persistent_tag};
+use super::path::INSTANCE_DIGITS;
 use super::queue::Queue;
 use super::session::Session;
 use super::shared::SharedManager;
@@ -23,9 +23,6 @@ use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::Wire;
 use crate::model::ids::ClusterId;
 use crate::model::lock::RequesterId;
-
-/// A transaction's block may hold the same lock, through a node that never has a companion.
-const HOLDERS_READ_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Orphans {
@@ -106,6 +103,7 @@ impl SharedManager {
             session.delete_all(&exited.iter().map(String::as_str).collect::<Vec<_>>()).await?;
             queues = snapshot::read_queues(session, server, None, false).await?;
         }
+        self.note_stalled(session, &queues).await?;
         snapshot::read_orphaned(session, server, queues).await
     }
 
@@ -148,35 +146,4 @@ impl SharedManager {
         *lock(&self.orphans.owners) = known;
         Ok(exited)
     }
-}
-
-/// Whether the waiting node with this tag is blocked by a coordination that another process has
-/// finished. Its companion is gone then, and only its session has yet to expire.
-pub(super) async fn is_behind_finished(session: &Session, container: &str, tag: &str) -> bool {
-    let Some(holder) = holder_without_companion(session, container, tag).await else {
-        return false;
-    };
-    // A live process needs a moment to create the companion of a node that has waited.
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    holder_without_companion(session, container, tag).await == Some(holder)
-}
-
-async fn holder_without_companion(session: &Session, container: &str, tag: &str) -> Option<String> {
-    let reader = session.queue_reads.reader(container);
-    let queue = reader.queue(&session.client, Duration::ZERO).await.ok()?;
-    let index = queue.index_of(&queue.tagged(tag)?.child)?;
-    let holders = queue.blockers(index).take_while(|at| *at < queue.granted());
-    let alone = holders.map(|at| &queue.entries()[at]).filter(|entry| {
-        entry.name.companion_of().is_none()
-            && queue.tagged(&persistent_tag(&entry.name.tag)).is_none()
-    });
-    let paths: Vec<String> =
-        alone.take(HOLDERS_READ_MAX).map(|entry| format!("{container}/{}", entry.child)).collect();
-    for path in paths {
-        let (data, _) = session.client.get_data(&path).await.ok()?;
-        if Details::from_bytes(&data).is_some_and(|details| details.journal.is_some()) {
-            return Some(path);
-        }
-    }
-    None
 }

@@ -37,6 +37,11 @@ pub(super) fn container_name(resource: &ResourceId) -> String {
     name
 }
 
+/// The name of a session's presence node, which is beside the containers.
+pub(super) fn presence_name(session_id: i64) -> String {
+    format!("{HASH_MARK}session-{session_id:x}")
+}
+
 /// The resource that a container name encodes, or `None` if it is available only in the node data.
 pub(super) fn resource_of(container: &str) -> Option<ResourceId> {
     let decoded = percent_decode_str(container).decode_utf8().ok();

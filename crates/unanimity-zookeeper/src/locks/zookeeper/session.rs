@@ -24,7 +24,7 @@
 //! process has no more requests in it.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -63,6 +63,7 @@ pub(super) struct Session {
     pub(super) number: u64,
     started: Instant,
     valid_until_us: AtomicU64,
+    server_time_ms: AtomicI64,
     ended: watch::Sender<bool>,
     is_suspended: AtomicBool,
     /// Wakes the task that monitors a suspended session.
@@ -82,6 +83,7 @@ impl Session {
             number,
             started: sent,
             valid_until_us: AtomicU64::new(0),
+            server_time_ms: AtomicI64::new(0),
             ended: watch::Sender::new(false),
             is_suspended: AtomicBool::new(false),
             wake: Notify::new(),
@@ -101,6 +103,15 @@ impl Session {
         let until = u64::try_from(until.as_micros()).unwrap_or(u64::MAX);
         self.valid_until_us.fetch_max(until, Ordering::AcqRel);
         self.wake_if_suspended();
+    }
+
+    pub(super) fn record_server_time(&self, millis: i64) {
+        self.server_time_ms.store(millis, Ordering::Relaxed);
+    }
+
+    /// The server's time at the last write of the presence node, in milliseconds, or 0.
+    pub(super) fn server_time(&self) -> i64 {
+        self.server_time_ms.load(Ordering::Relaxed)
     }
 
     fn validity(&self) -> Duration {
@@ -171,6 +182,10 @@ impl Session {
         let add = |used: usize| Some(used + bytes).filter(|it| used == 0 || *it <= NODE_BYTES_MAX);
         self.node_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         Some(Room { session: Arc::clone(self), bytes })
+    }
+
+    pub(super) fn may_have_nodes(&self) -> bool {
+        self.node_bytes.load(Ordering::Acquire) > 0
     }
 
     /// Rejects all further reservations, if there are none. Returns whether it did.

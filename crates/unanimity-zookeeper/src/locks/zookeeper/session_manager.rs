@@ -30,6 +30,7 @@ use crate::protocol::retry::{Backoff, Delays};
 
 use super::containers;
 use super::options::{self, Server};
+use super::presence;
 use super::session::{ErrorKind, Session, describe};
 use super::shared::SharedManager;
 use super::tunnel::{self, Tunnel};
@@ -244,8 +245,10 @@ impl SessionManager {
         if self.set_state(ConnectionState::Live(session.clone())) {
             let (manager, watched) = (Arc::downgrade(&self), session.clone());
             self.handle.spawn_boxed(async move { watch_session(&manager, &watched).await });
-            let kept_alive = session.clone();
-            self.heartbeats().handle.spawn_boxed(async move { send_heartbeats(&kept_alive).await });
+            let (kept_alive, server) = (session.clone(), Arc::clone(&self.server));
+            self.heartbeats()
+                .handle
+                .spawn_boxed(async move { send_heartbeats(&kept_alive, &server).await });
             let swept = session.clone();
             self.handle
                 .spawn_boxed(async move { swept.until_ended(containers::sweep(&swept)).await });
@@ -366,11 +369,16 @@ async fn ping(client: &Client) -> Result<(), Error> {
 }
 
 /// Sends requests often enough to keep the session valid.
-async fn send_heartbeats(session: &Session) {
+async fn send_heartbeats(session: &Session, server: &Server) {
     let interval = heartbeat_interval(session);
     let heartbeats = async {
         loop {
             sleep(interval).await;
+            let sent = Instant::now();
+            if session.may_have_nodes() && presence::renew(session, server).await.is_ok() {
+                session.record_contact(sent);
+                continue;
+            }
             let sent = Instant::now();
             if !session.is_suspended() && sent < session.last_contact() + interval / 2 {
                 continue;

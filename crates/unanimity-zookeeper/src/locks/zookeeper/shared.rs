@@ -374,6 +374,8 @@ pub(super) struct Table {
     pub(super) cancellations: HashMap<WaitId, oneshot::Sender<LockError>>,
     /// The resource and the tag of the node at which each request is blocked.
     pub(super) blocked: HashMap<WaitId, (ResourceId, String)>,
+    /// The requests that have been blocked by a silent session.
+    pub(super) stalled: HashSet<WaitId>,
     pub(super) tags: HashSet<String>,
 }
 
