@@ -14,7 +14,6 @@ use super::core::Core;
 use super::drive::EngineState;
 use super::locks::token_floors;
 use super::recovery::reports::Collector;
-use super::retention::remove_old_coordinations;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -38,8 +37,8 @@ pub(crate) fn start(core: &Arc<Core>) {
         let interval = core.ports.options.retention_interval;
         core.ports.runtime.spawn_boxed(token_floors::run(Arc::downgrade(core), interval));
     }
-    if let Some(age) = core.ports.options.retention {
-        core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));
+    if core.ports.options.retention.is_some() || core.ports.consensus.is_some() {
+        core.ports.runtime.spawn_boxed(super::retention::run(Arc::downgrade(core)));
     }
 }
 

@@ -47,6 +47,8 @@ use super::{Coordinator, NamedStore};
 
 const BATCH: usize = 64;
 const PAGE: usize = 200;
+/// The first round comes after the busy start, but early: a process may not live for an interval.
+const FIRST_WAIT: Duration = Duration::from_secs(60);
 /// A coordination that is younger than this when its end record is on disk cannot have been taken
 /// over, because a process's session lasts longer. Its end record is not read back, which keeps the
 /// common case cheap.
@@ -152,36 +154,25 @@ impl Core {
     }
 }
 
-/// Periodically removes coordinations that finished more than `age` ago, first from the stores and
-/// then from the journal.
-pub(crate) async fn remove_old_coordinations(core: Weak<Core>, age: Duration) {
+/// Runs the rounds of retention until the engine is closed.
+pub(crate) async fn run(core: Weak<Core>) {
     let Some(interval) = core.upgrade().map(|core| core.ports.options.retention_interval) else {
         return;
     };
+    let mut wait = interval.min(FIRST_WAIT);
     loop {
-        // Delay the first round, because startup is already busy.
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(wait).await;
+        wait = interval;
         let Some(live) = Core::running(&core) else { return };
-        // The journal measures age by the system clock, from which the engine's clock may have
-        // drifted.
-        let until = Clock::start().now() - age;
+        let (age, has_consensus) = (live.ports.options.retention, live.ports.consensus.is_some());
         let history = History::of(&live);
         drop(live);
-        let removal = Policy { longer: interval * 2, is_on_demand: false };
-        let removes_by_id = history.journal.removes_by_id();
-        let cleared = history.clear_stores(until, removes_by_id.then_some(removal)).await;
-        if let Err(error) = &cleared {
-            tracing::warn!(
-                %error,
-                "could not delete the records of old coordinations from at least one store; the \
-                 coordinations stay in the journal until this succeeds"
-            );
+        if let Some(age) = age {
+            history.remove_old(age, interval).await;
         }
-        // Keep the coordinations that finished in the meantime.
-        let kept = Clock::start().now().since(until) + ORPHANED_RETENTION;
-        match answer_of(|reply| history.journal.retain(kept, reply)).await {
-            Ok(removed) => tracing::debug!(removed, "old coordinations were removed"),
-            Err(error) => tracing::warn!(%error, "could not remove old coordinations"),
+        // Even if nothing expires, an erasure or an operator may have removed coordinations.
+        if has_consensus && let Err(error) = history.prune_decisions().await {
+            tracing::warn!(%error, "could not delete old rows from consensus_log");
         }
     }
 }
@@ -262,6 +253,39 @@ impl History {
             stores: core.ports.stores.clone(),
             journal: Arc::clone(&core.ports.journal),
         }
+    }
+
+    /// Removes coordinations that finished more than `age` ago, first from the stores and then from
+    /// the journal.
+    async fn remove_old(&self, age: Duration, interval: Duration) {
+        // The journal measures age by the system clock, from which the engine's clock may have
+        // drifted.
+        let until = Clock::start().now() - age;
+        let removal = Policy { longer: interval * 2, is_on_demand: false };
+        let removes_by_id = self.journal.removes_by_id();
+        let cleared = self.clear_stores(until, removes_by_id.then_some(removal)).await;
+        if let Err(error) = &cleared {
+            tracing::warn!(
+                %error,
+                "could not delete the records of old coordinations from at least one store; the \
+                 coordinations stay in the journal until this succeeds"
+            );
+        }
+        // Keep the coordinations that finished in the meantime.
+        let kept = Clock::start().now().since(until) + ORPHANED_RETENTION;
+        match answer_of(|reply| self.journal.retain(kept, reply)).await {
+            Ok(removed) => tracing::debug!(removed, "old coordinations were removed"),
+            Err(error) => tracing::warn!(%error, "could not remove old coordinations"),
+        }
+    }
+
+    /// Deletes the copies of the decisions of removed coordinations, one batch at a time.
+    async fn prune_decisions(&self) -> Result<(), JournalError> {
+        let mut last = Some(i64::MIN);
+        while let Some(after) = last.filter(|_| Core::running(&self.core).is_some()) {
+            last = answer_of(|reply| self.journal.prune_decisions(after, reply)).await?;
+        }
+        Ok(())
     }
 
     /// Clears coordinations that had finished by `until` from the stores. If `policy` is set, the

@@ -549,7 +549,8 @@ TABLE = (
     Key(
         "retention.retention_interval_seconds",
         _SECONDS,
-        "How often finished coordinations that are past their retention period are deleted.",
+        "How often finished coordinations that are past their retention period are deleted. The "
+        "first round starts within a minute.",
         3_600,
     ),
 )

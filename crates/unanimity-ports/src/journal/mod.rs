@@ -639,6 +639,12 @@ pub trait Journal: Send + Sync {
         None
     }
 
+    /// Examines one batch of that table's rows, whose numbers follow `after`, and deletes those of
+    /// removed coordinations. Returns the last number, or `None` if there are no more rows.
+    fn prune_decisions(&self, _after: i64, reply: JournalReply<Option<i64>>) {
+        reply.send(Ok(None));
+    }
+
     /// Whose prepared transaction it is if it has this journal's id, but no record.
     fn unrecorded(&self) -> Unrecorded {
         Unrecorded::Own

@@ -1,16 +1,16 @@
-//! Writes the rows of the `consensus_log` table, and removes them after their coordinations.
+//! Writes the rows of the `consensus_log` table. Retention removes them with [`PRUNE`].
 //!
 //! A row normally shares the statement of the journal's next commit. It is written on a dedicated
 //! connection if no commit follows it, behind a pooler, or for some time after a failure.
 //! Invariants: writing the same decision again does not add a row. A failed write is logged, and
 //! affects no outcome.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
 use super::{Connection, ConnectionOptions, Server, ServerError, SynchronousCommit};
@@ -22,7 +22,6 @@ const BATCH_ROWS_MAX: usize = 1000;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a failure, decisions are kept away from the table for this long.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// No flush is needed here: the journal's decision record follows, and its commit flushes this row
 /// too.
@@ -48,7 +47,7 @@ pub(crate) const INSERT: &str = "INSERT INTO consensus_log (term_number, coordin
 
 /// Rows are kept for as long as the journal keeps their coordination. One statement examines the
 /// rows after `$1`, up to a limit, and returns the last of them.
-const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied_at \
+pub(crate) const PRUNE: &str = "WITH portion AS (SELECT log_index, coordination_id, applied_at \
          FROM consensus_log WHERE log_index > $1 ORDER BY log_index LIMIT 10000), \
      gone AS (DELETE FROM consensus_log WHERE log_index = ANY (ARRAY( \
          SELECT p.log_index FROM portion p WHERE p.applied_at < now() - interval '1 hour' \
@@ -143,13 +142,12 @@ impl DecisionTable for ConsensusLog {
 }
 
 impl ConsensusLog {
-    /// Starts the tasks, which end with the table's last user.
+    /// Starts the task, which ends with the table's last user.
     pub(crate) fn start(server: &Arc<Server>, proposer: String, runtime: &Handle) -> Arc<Self> {
         let (separate, queue) = unbounded_channel();
         let log = Arc::new(Self { proposer, state: Arc::default(), separate });
         let state = Arc::clone(&log.state);
         runtime.spawn_boxed(write_queued(server.clone(), log.proposer.clone(), state, queue));
-        runtime.spawn_boxed(prune_regularly(server.clone(), Arc::downgrade(&log)));
         log
     }
 
@@ -237,26 +235,5 @@ async fn insert(
     };
     connection.query(INSERT, &columns.parameters()).await?;
     *kept = Some(connection);
-    Ok(())
-}
-
-async fn prune_regularly(server: Arc<Server>, log: Weak<ConsensusLog>) {
-    loop {
-        sleep(PRUNE_INTERVAL).await;
-        if log.strong_count() == 0 {
-            return;
-        }
-        if let Err(error) = prune(&server).await {
-            tracing::warn!(%error, "could not delete old rows from consensus_log");
-        }
-    }
-}
-
-async fn prune(server: &Server) -> Result<(), ServerError> {
-    let connection = Connection::<ServerError>::open(server, &OPTIONS).await?;
-    let mut last = Some(i64::MIN);
-    while let Some(after) = last {
-        last = connection.query(PRUNE, &[&after]).await?.first().and_then(|row| row.get(0));
-    }
     Ok(())
 }

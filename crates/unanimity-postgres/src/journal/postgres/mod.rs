@@ -80,7 +80,7 @@ use crate::db::postgres::migration::{
     BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
     migrate_journal,
 };
-use crate::db::postgres::{ConsensusLog, is_full};
+use crate::db::postgres::{ConsensusLog, consensus_log, is_full};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 
 const COMPONENT: &str = "the PostgreSQL journal";
@@ -294,6 +294,12 @@ impl Journal for PostgresJournal {
         let Inner { server, own, consensus_log, .. } = &*self.inner;
         let start = || ConsensusLog::start(server, own.to_string(), runtime);
         Some(Arc::clone(consensus_log.get_or_init(start)) as _)
+    }
+
+    fn prune_decisions(&self, after: i64, reply: JournalReply<Option<i64>>) {
+        self.query(reply, async move |connection, _| {
+            table::first(&connection.query(consensus_log::PRUNE, &[&after]).await?)
+        });
     }
 
     fn request_bytes_max(&self) -> usize {
