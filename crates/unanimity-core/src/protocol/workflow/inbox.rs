@@ -235,26 +235,32 @@ impl Workflow {
 
     /// Handles the commands in the inbox, in order.
     pub(crate) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
-        let mut has_effect = false;
+        let (mut has_effect, mut has_receipt) = (false, false);
         self.reads.scanned = self.history.handled.max(self.reads.scanned);
         while let Some(message) = self.history.inbox.get(self.reads.scanned).cloned() {
             if let MessageBody::Notice { ticket: RECEIPT, .. } = message.body {
-                self.note_join(JoinEvent::Settled(message.id.clone()));
-            } else if !self.is_for_other_incarnation(&message)
-                && !self.handle_command(now, &message.body, effects)
+                // A receipt needs no record of its own: the next owner would find it in the inbox.
+                self.note_lazily(self.join_entry(JoinEvent::Settled(message.id.clone())));
+                has_receipt = true;
+            } else if self.is_for_other_incarnation(&message)
+                || self.handle_command(now, &message.body, effects)
             {
+                has_effect |= !message.body.is_for_function();
+            } else {
                 break;
             }
-            has_effect |= !message.body.is_for_function();
             self.reads.scanned += 1;
         }
+        let handled = Entry::Handled {
+            messages: self.reads.scanned,
+            buffered: Vec::new(),
+            forwarded: None,
+            joins: Vec::new(),
+        };
         if has_effect {
-            self.note(Entry::Handled {
-                messages: self.reads.scanned,
-                buffered: Vec::new(),
-                forwarded: None,
-                joins: Vec::new(),
-            });
+            self.note(handled);
+        } else if has_receipt {
+            self.note_lazily(handled);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Finds coordinations by id. The lookups that arrive during one statement share the next.
 //!
-//! Invariants: the writer adds a lookup, so its statement sees all earlier records. A damaged row
-//! fails only the lookups that ask for it.
+//! Invariants: the writer adds a lookup, so its statement sees the earlier records of its ids. A
+//! damaged row fails only the lookups that ask for it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,7 @@ type Found = Vec<StoredCoordination>;
 
 /// The ids that one caller asks for.
 pub(crate) struct Lookup {
-    ids: Vec<CoordinationId>,
+    pub(crate) ids: Vec<CoordinationId>,
     extent: Extent,
     pub(crate) reply: JournalReply<Found>,
 }

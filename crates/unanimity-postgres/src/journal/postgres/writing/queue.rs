@@ -50,10 +50,14 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Whether its result is the same before and after the lazy records.
-    fn may_overtake(&self) -> bool {
+    /// Whether its result is the same before and after the lazy records. With `is_bookkeeping`,
+    /// those all belong to dispatchers.
+    fn may_overtake(&self, is_bookkeeping: bool) -> bool {
+        let is_unaffected =
+            |id: &CoordinationId| is_bookkeeping && dispatcher::kind_of(id).is_none();
         match self {
-            Self::ReadRun(_, query, _) => !query.with_history,
+            Self::ReadRun(id, query, _) => !query.with_history || is_unaffected(id),
+            Self::Find(lookup) => lookup.ids.iter().all(is_unaffected),
             Self::IsUnused(..) | Self::AdoptWoken(..) | Self::Services(..) => true,
             _ => false,
         }
@@ -144,7 +148,7 @@ impl Queue {
                 let due = waiting.oldest.map(|oldest| oldest + wait);
                 let is_needed = due.is_some_and(|due| due <= Instant::now())
                     || waiting.shut.is_some()
-                    || !waiting.requests.iter().all(|(_, request)| request.may_overtake());
+                    || !waiting.requests.iter().all(|(_, it)| it.may_overtake(is_bookkeeping));
                 if is_needed || waiting.is_ready(batch_max) {
                     return waiting.take(batch_max);
                 }
