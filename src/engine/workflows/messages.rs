@@ -205,6 +205,11 @@ impl Coordinator {
         self.core.send(run, id, body, checked);
     }
 
+    /// See [`crate::journal::runs::Runs::sends_to_joined_starts`].
+    pub fn sends_to_joined_starts(&self) -> Option<u64> {
+        self.core.ports.journal.runs()?.sends_to_joined_starts()
+    }
+
     /// Wakes a suspended run for an older release, which has stored a message in its own format.
     pub fn wake_for_older_release(&self, id: CoordinationId, reply: EngineReply<()>) {
         let (this, run) = (self.clone(), id.clone());

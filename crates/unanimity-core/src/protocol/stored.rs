@@ -137,6 +137,11 @@ impl StoredCoordination {
         self.run.as_ref().filter(|run| run.is_sealed)?.status.joined.as_ref()
     }
 
+    /// Whether this is a start that has given its messages to another run.
+    pub fn has_host(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.status.joined.is_some())
+    }
+
     /// Whether this start, if it joins, may still have to tell the queue of its key about itself.
     pub fn may_lack_key(&self) -> bool {
         let is_for_keys = |queue: &str| queue.starts_with(KEYS_PREFIX);

@@ -6,11 +6,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use super::{Answer, AnswerSink, Append, Durability, JournalError};
 use crate::db::segments::PreparedSegment;
+use crate::model::record::Record;
+use crate::model::workflow::run::MessageBody;
 
 /// A record that is being written, possibly over several attempts.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
@@ -186,6 +189,26 @@ impl<R> QueuedWork<R> {
         let requests = self.requests.drain(..ready).map(|(_, request)| request).collect();
         let is_last = self.shut.is_some() && self.appends.is_empty() && self.requests.is_empty();
         Work { batch, requests, is_last }
+    }
+}
+
+/// The count for [`super::runs::Runs::sends_to_joined_starts`].
+#[derive(Default)]
+pub struct JoinedSends(AtomicU64);
+
+impl JoinedSends {
+    /// Counts a record if it is a value, and the coordination that has accepted it has a host.
+    pub fn note(&self, record: &Record, has_host: impl FnOnce() -> bool) {
+        if let Record::Message { message, .. } = record
+            && matches!(message.body, MessageBody::Value { .. })
+            && has_host()
+        {
+            self.0.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    pub fn count(&self) -> u64 {
+        self.0.load(Ordering::SeqCst)
     }
 }
 

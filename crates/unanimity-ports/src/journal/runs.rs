@@ -215,6 +215,13 @@ pub trait Runs: Journal {
         unreachable!("this journal does not write chains");
     }
 
+    /// The number of values that this process has sent to starts that had a host, counted before
+    /// their responses. While it stays the same, a sender need not look for a host. `None` if the
+    /// journal cannot tell.
+    fn sends_to_joined_starts(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether no coordination has this id. The result may not reflect lazy appends.
     fn is_unused(&self, id: CoordinationId, reply: JournalReply<bool>) {
         let is_unknown = |ids: Result<Vec<CoordinationId>, JournalError>| Ok(!ids?.is_empty());

@@ -178,6 +178,11 @@ impl Runs {
         self.send_body(py, (run_id, id.into()), body, future)
     }
 
+    /// How many messages have gone to starts that had a host. None if the journal cannot tell.
+    fn sends_to_joined_starts(&self, py: Python<'_>) -> PyResult<Option<u64>> {
+        Ok(self.engine.get(py)?.sends_to_joined_starts())
+    }
+
     /// Ends the child of an aborted run, unless it is past its pivot.
     fn abort_child(&self, py: Python<'_>, run_id: &str, future: Py<PyAny>) -> PyResult<()> {
         let reason = "aborted on request: its run was aborted".to_owned();

@@ -95,6 +95,7 @@ pub(crate) struct Queue {
     spin: AdaptiveSpin,
     pub(crate) listener: Listener,
     pub(crate) meter: Meter,
+    pub(crate) joined_sends: crate::journal::queue::JoinedSends,
     /// See [`crate::journal::Journal::allow_results_in_records`].
     pub(crate) leaves_out_results: AtomicBool,
 }

@@ -67,6 +67,10 @@ impl Runs for SqliteJournal {
         true
     }
 
+    fn sends_to_joined_starts(&self) -> Option<u64> {
+        Some(self.queue.joined_sends.count())
+    }
+
     fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
         self.submit(reply, |writer, reply| reply.send(Ok(writer.instances.alive())));
     }

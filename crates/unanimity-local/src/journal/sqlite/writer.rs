@@ -427,6 +427,9 @@ impl Writer {
                     }
                 }
             };
+            self.queue.joined_sends.note(&append.record, || {
+                self.view.get(&append.id).is_none_or(|it| it.summary.get().has_host())
+            });
             match append.durability {
                 _ if pending.has_response => {}
                 Durability::Lazy => {}

@@ -44,6 +44,10 @@ impl Runs for PostgresJournal {
         self.inner.queue.append(batch, chained);
     }
 
+    fn sends_to_joined_starts(&self) -> Option<u64> {
+        Some(self.inner.queue.joined_sends.count())
+    }
+
     fn is_unused(&self, id: CoordinationId, reply: JournalReply<bool>) {
         self.inner.queue.submit(Request::IsUnused(id, reply));
     }

@@ -89,6 +89,7 @@ pub(crate) struct Queue {
     changed: Notify,
     pub(crate) listener: Listener,
     pub(crate) meter: Meter,
+    pub(crate) joined_sends: queue::JoinedSends,
 }
 
 impl Queue {

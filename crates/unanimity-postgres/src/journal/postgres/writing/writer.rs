@@ -487,6 +487,7 @@ impl<'a> Writer<'a> {
             let Some(cached) = is_message.then(|| self.view.get(id)).flatten() else { continue };
             let (stored, is_asleep) = (&cached.stored, cached.stored.is_asleep());
             let messages = stored.run.as_ref().map_or(0, |run| run.messages);
+            inner.queue.joined_sends.note(record, || stored.has_host());
             if is_asleep {
                 inner.woken.add(id.as_str());
             }
