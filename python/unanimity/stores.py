@@ -348,6 +348,9 @@ class SqlStore(ReadsRows, NativeStore):
 class MemoryStore(NativeStore):
     """An in-memory key-value store with put, delete and check. Its data is not persisted.
 
+    Args:
+        name: The name of the store in messages.
+
     Examples:
         >>> stock = MemoryStore("stock")
         >>> service = CoordinationService({"stock": stock}, journal="memory:")
@@ -380,6 +383,10 @@ class MemoryStore(NativeStore):
 
 class FileStore(NativeStore):
     """A key-value store backed by a directory. Keys are relative paths, values are str or bytes.
+
+    Args:
+        root: The directory that holds the files. It must be on a local file system.
+        name: The name of the store in messages.
 
     Examples:
         >>> invoices = FileStore("invoices")
@@ -442,6 +449,18 @@ class _OffersRows:
 class SqliteStore(SqlStore, _OffersRows):
     """An SQL store backed by a SQLite file. Statements use `?` placeholders.
 
+    Args:
+        path: The database file, which is created if necessary.
+        name: The name of the store in messages.
+        last_resource: Whether this store's commit serves as the decision. True means always,
+            and "auto" means only if no other store can decide. `CoordinationService.explain`
+            shows the choice.
+        foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
+            that a store created. In other files, SQLite's default applies, which is not to
+            enforce them. The setting is stored in the file.
+        serves_outbox: Whether a service with this store runs the requests in the file's
+            `unanimity_outbox` table. See `outbox`.
+
     Examples:
         >>> orders = SqliteStore("orders.db")
         >>> service = CoordinationService({"orders": orders}, journal="memory:")
@@ -466,20 +485,7 @@ class SqliteStore(SqlStore, _OffersRows):
         foreign_keys: bool | None = None,
         serves_outbox: bool = False,
     ) -> None:
-        """Create the store.
-
-        Args:
-            path: The database file, which is created if necessary.
-            name: The name of the store in messages.
-            last_resource: Whether this store's commit serves as the decision. True means always,
-                and "auto" means only if no other store can decide. `CoordinationService.explain`
-                shows the choice.
-            foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
-                that a store created. In other files, SQLite's default applies, which is not to
-                enforce them. The setting is stored in the file.
-            serves_outbox: Whether a service with this store runs the requests in the file's
-                `unanimity_outbox` table. See `outbox`.
-        """
+        """Create the store."""
         use = _last_resource(last_resource)
         self._path = _path(path, "path")
         native = self._create_native(
@@ -497,6 +503,19 @@ class PostgresStore(SqlStore, _OffersRows):
     """An SQL store backed by a PostgreSQL database. Statements use `$1` placeholders.
 
     It takes part through PREPARE TRANSACTION, or as the last resource through a plain COMMIT.
+
+    Args:
+        dsn: A URL, or a key=value connection string.
+        name: The name of the store in messages.
+        min_connections: The minimum size of the connection pool.
+        max_connections: The maximum size of the connection pool.
+        last_resource: Whether this store's commit serves as the decision. True means always,
+            "auto" means only if no other store can decide, and None means only for an enlisted
+            connection. If `max_prepared_transactions` is 0 on the server, the store is always
+            the last resource, unless this is False. `CoordinationService.explain` shows the
+            choice.
+        serves_outbox: Whether a service with this store runs the requests in the database's
+            `unanimity_outbox` table. See `outbox`.
 
     Examples:
         >>> orders = PostgresStore("postgresql://app@localhost/shop", "orders")
@@ -517,21 +536,7 @@ class PostgresStore(SqlStore, _OffersRows):
         serves_outbox: bool = False,
         last_resource: bool | Literal["auto"] | None = None,
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            dsn: A URL, or a key=value connection string.
-            name: The name of the store in messages.
-            min_connections: The minimum size of the connection pool.
-            max_connections: The maximum size of the connection pool.
-            last_resource: Whether this store's commit serves as the decision. True means always,
-                "auto" means only if no other store can decide, and None means only for an enlisted
-                connection. If `max_prepared_transactions` is 0 on the server, the store is always
-                the last resource, unless this is False. `CoordinationService.explain` shows the
-                choice.
-            serves_outbox: Whether a service with this store runs the requests in the database's
-                `unanimity_outbox` table. See `outbox`.
-        """
+        """Create the store. It connects on first use."""
         _check_connections(min_connections, max_connections)
         native = self._create_native(
             name,
@@ -577,6 +582,19 @@ class MySqlStore(SqlStore):
 
     It takes part through XA transactions, or as the last resource through a plain COMMIT.
 
+    Args:
+        dsn: A URL of the form mysql://user:password@host:port/database.
+        name: The name of the store in messages.
+        min_connections: The minimum size of the connection pool.
+        max_connections: The maximum size of the connection pool. A prepared transaction
+            occupies its connection until it finishes, so this also limits how many
+            coordinations can be prepared concurrently.
+        last_resource: Whether this store's commit serves as the decision. True means always,
+            and "auto" means only if no other store can decide. `CoordinationService.explain`
+            shows the choice.
+        serves_outbox: Whether a service with this store runs the requests in the database's
+            `unanimity_outbox` table. See `outbox`.
+
     Examples:
         >>> orders = MySqlStore("mysql://app@localhost/shop", "orders")
         >>> service = CoordinationService({"orders": orders}, journal="memory:")
@@ -596,21 +614,7 @@ class MySqlStore(SqlStore):
         last_resource: bool | Literal["auto"] = False,
         serves_outbox: bool = False,
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            dsn: A URL of the form mysql://user:password@host:port/database.
-            name: The name of the store in messages.
-            min_connections: The minimum size of the connection pool.
-            max_connections: The maximum size of the connection pool. A prepared transaction
-                occupies its connection until it finishes, so this also limits how many
-                coordinations can be prepared concurrently.
-            last_resource: Whether this store's commit serves as the decision. True means always,
-                and "auto" means only if no other store can decide. `CoordinationService.explain`
-                shows the choice.
-            serves_outbox: Whether a service with this store runs the requests in the database's
-                `unanimity_outbox` table. See `outbox`.
-        """
+        """Create the store. It connects on first use."""
         _check_connections(min_connections, max_connections)
         native = self._create_native(
             name,
@@ -648,6 +652,14 @@ class RedisStore(NativeStore):
 
     A value is a str, bytes or an int. It is stored the same way as by any other Redis client.
 
+    Args:
+        url: A redis://, rediss://, redis+unix:// or redis+sentinel:// URL.
+        name: The name of the store in messages.
+        prefix: Prepended to every data key.
+        waits_for_disk: If the server fsyncs its append-only file once a second, wait for that
+            fsync before each response (using WAITAOF from Redis 7.2). If this is False, a
+            server crash can lose the most recent votes and commits.
+
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")
         >>> service = CoordinationService({"cache": cache}, journal="memory:")
@@ -664,16 +676,7 @@ class RedisStore(NativeStore):
         prefix: str = "",
         waits_for_disk: bool = True,
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            url: A redis://, rediss://, redis+unix:// or redis+sentinel:// URL.
-            name: The name of the store in messages.
-            prefix: Prepended to every data key.
-            waits_for_disk: If the server fsyncs its append-only file once a second, wait for that
-                fsync before each response (using WAITAOF from Redis 7.2). If this is False, a
-                server crash can lose the most recent votes and commits.
-        """
+        """Create the store. It connects on first use."""
         if not isinstance(prefix, str):
             raise ConfigError(f"prefix must be a str, got {prefix!r}")
         native = self._create_native(

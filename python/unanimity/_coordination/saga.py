@@ -312,6 +312,15 @@ class Saga(Drawn):
         """Run the saga and return its result. With `check=True`, raise unless it committed.
 
         Running the same saga again waits for the first run, or returns its result.
+
+        Args:
+            service: The service that has the saga's stores.
+            timeout_seconds: The time after which the saga is aborted, unless its pivot or its last
+                step has completed.
+            consistency_level: With "strong", the saga locks the keys of its steps until it has
+                finished. With "session" or "eventual", it takes no locks.
+            metadata: Your own data, which the journal keeps with the saga.
+            check: Whether to raise an exception if the saga does not commit.
         """
         self.check(service.stores)
         # `request` would validate the saga again, so it is called only if a subclass overrides it.

@@ -938,6 +938,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         Use "retry" after fixing whatever made a store reject the decision: the decision is then
         delivered to that store again. If the store still rejects it, `InvalidRequest` is raised and
         nothing is recorded.
+
+        Args:
+            coordination_id: The id that `stuck` lists.
+            outcome: "commit", "abort" or "retry".
+            reason: Your explanation, for other operators.
         """
         checked_text(coordination_id, "coordination_id")
         checked_text(reason, "reason")

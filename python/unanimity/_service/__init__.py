@@ -132,15 +132,28 @@ class ICoordinationService(ABC):
 
     @abstractmethod
     async def coordinate_transaction(self, request: CoordinationRequest) -> CoordinationResult:
-        """Coordinate a cross-store transaction."""
+        """Coordinate a cross-store transaction.
+
+        Args:
+            request: The id, the type, the stores and the operations of the transaction.
+        """
 
     @abstractmethod
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
-        """Return the current state or the final result, or None if the id is unknown."""
+        """Return the current state or the final result, or None if the id is unknown.
+
+        Args:
+            coordination_id: The id of the coordination's request.
+        """
 
     @abstractmethod
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
-        """Abort a coordination that is not decided yet. Returns whether it is aborted."""
+        """Abort a coordination that is not decided yet. Returns whether it is aborted.
+
+        Args:
+            coordination_id: The id of the coordination's request.
+            reason: Why it is aborted.
+        """
 
     @abstractmethod
     async def list_active_coordinations(self) -> list[str]:
@@ -550,18 +563,23 @@ class CoordinationService(AuditedService, ICoordinationService):
     def protect(
         self, name: str, *parts: Part, timeout_seconds: float | None = 300
     ) -> AbstractAsyncContextManager[None]:
-        """Lock a name and parts of stores, and save the parts, which the block changes itself.
+        """Copy some data before an `async with` block, and restore it if the block fails.
 
+        Use this for a library that writes with its own clients, and so cannot join a transaction.
         If the block raises or its process dies, the parts are restored before other blocks or
-        transactions can use them. Readers are not isolated. Open a library's objects inside the
-        block, and close them there. The journal must be a file. `timeout_seconds` limits the wait
-        for the name and the parts.
+        transactions can use them. Readers can see the block's changes before it ends. Open a
+        library's objects inside the block, and close them there. The journal must be a file.
 
         This is safe only under the rules in `docs/how-to/existing-code.md`, because a restore also
         undoes whatever other code has written to the parts.
 
         Entering the block raises `InvalidRequest` if a part could not be restored faithfully. If a
         restore fails, this block and later ones raise `StoreError` until it has succeeded.
+
+        Args:
+            name: The name of the block. Blocks with the same name run one at a time.
+            *parts: The data that the block may change, from the `part` method of each store.
+            timeout_seconds: How long to wait for other work that uses the name or the parts.
 
         Examples:
             >>> from pathlib import Path

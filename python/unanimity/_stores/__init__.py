@@ -325,17 +325,29 @@ class IStorageStore(ABC):
 
     @_missing
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Validate the operations, persist them without making them visible, and vote."""
+        """Validate the operations, persist them without making them visible, and vote.
+
+        Args:
+            request: The transaction's id, and its operations for this store.
+        """
         raise self._not_implemented("prepare_transaction")
 
     @_missing
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Make the prepared changes visible. Must be idempotent."""
+        """Make the prepared changes visible. Must be idempotent.
+
+        Args:
+            transaction_id: The id from the `PrepareRequest`.
+        """
         raise self._not_implemented("commit_transaction")
 
     @_missing
     async def abort_transaction(self, transaction_id: str) -> AbortResult | Any:
-        """Discard the prepared changes. Must be idempotent, and must accept an unknown id."""
+        """Discard the prepared changes. Must be idempotent, and must accept an unknown id.
+
+        Args:
+            transaction_id: The id from the `PrepareRequest`, which may not have arrived.
+        """
         raise self._not_implemented("abort_transaction")
 
     @_missing
@@ -347,6 +359,9 @@ class IStorageStore(ABC):
 
         Return "FAILED" or raise `Permanent` if the step had no effect. Any other exception means
         that the outcome is unknown, and the operation is retried.
+
+        Args:
+            request: The operation, its id, and the results of the earlier steps.
         """
         raise self._not_implemented("execute_operation")
 

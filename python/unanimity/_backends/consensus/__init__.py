@@ -45,7 +45,11 @@ class IConsensusService(ABC):
 
     @abstractmethod
     async def get_consensus_status(self, coordination_id: str) -> dict[str, Any] | None:
-        """Return the final decision as a dict with the key "decision", or None if there is none."""
+        """Return the final decision as a dict with the key "decision", or None if there is none.
+
+        Args:
+            coordination_id: The id that was passed to `propose_coordination_decision`.
+        """
 
 
 keep_module_name(__name__)

@@ -243,6 +243,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
         The dict has the keys "decision", "evidence", "term", "index" and "decided_at". The read is
         linearizable. Raises NoQuorum if no majority responds.
+
+        Args:
+            coordination_id: The id that was passed to `propose_coordination_decision`.
         """
         found: dict[str, Any] | None = await self._call(self._native.read, coordination_id)
         if found is not None:

@@ -89,7 +89,12 @@ class LockAcquisitionResult:
     def failed(
         cls, error_message: str, deadlock_cycle: list[str] | None = None
     ) -> LockAcquisitionResult:
-        """Create the result for a request that was not granted."""
+        """Create the result for a request that was not granted.
+
+        Args:
+            error_message: Why the lock was not granted.
+            deadlock_cycle: After a deadlock, the requesters that were waiting for each other.
+        """
         return cls(False, error_message=error_message, deadlock_cycle=deadlock_cycle)
 
 
@@ -221,7 +226,11 @@ class IDistributedLockManager(ABC):
 
     @abstractmethod
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:
-        """List a resource's holders, followed by its waiting requests in queue order."""
+        """List a resource's holders, followed by its waiting requests in queue order.
+
+        Args:
+            resource_id: The name that was passed to `acquire_lock`.
+        """
 
 
 keep_module_name(__name__)

@@ -197,7 +197,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return answer
 
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
-        """Release a lock. Returns False if the requester does not hold it."""
+        """Release a lock. Returns False if the requester does not hold it.
+
+        Args:
+            lock_id: The id from the result of `acquire_lock`.
+            requester_id: The owner that was passed to `acquire_lock`.
+        """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
         answer = self._native.release(lock_id, requester_id)
@@ -218,7 +223,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """Hold a lock for the duration of an `async with` block, which receives the ActiveLock.
 
         Entering the block can raise LockTimeout, DeadlockDetected or LockError. Exiting it raises
-        LockLost if the lock was lost while the block was running.
+        LockLost if the lock was lost while the block was running. The arguments are those of
+        `acquire_lock`.
         """
         return Holding(self, (resource_id, lock_type, requester_id), timeout_seconds, lease_seconds)
 
@@ -334,7 +340,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     # ---- inspection -------------------------------------------------------------------------
 
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:
-        """List a resource's holders, followed by its waiting requests in queue order."""
+        """List a resource's holders, followed by its waiting requests in queue order.
+
+        Args:
+            resource_id: The name that was passed to `acquire_lock`.
+        """
         self._attach_to_loop()
         if resource_id is None:
             raise TypeError(

@@ -146,7 +146,14 @@ class Transaction:
     def start_workflow(
         self, workflow: Workflow, /, *args: Any, id: str, **kwargs: Any
     ) -> OperationId:
-        """Start a workflow run if and only if the transaction commits."""
+        """Start a workflow run if and only if the transaction commits.
+
+        Args:
+            workflow: The workflow to start.
+            *args: The workflow's positional arguments.
+            id: The id of the run.
+            **kwargs: The workflow's keyword arguments.
+        """
         start = self._service._runs().operation_to_start(workflow, args, kwargs, id)
         self._has_starts = True
         return self._add(*start)
@@ -154,7 +161,15 @@ class Transaction:
     def send(
         self, run_id: str, topic: str, value: Any = None, *, id: str | None = None
     ) -> OperationId:
-        """Send a message to a workflow run if and only if the transaction commits."""
+        """Send a message to a workflow run if and only if the transaction commits.
+
+        Args:
+            run_id: The id of the run, which this transaction may also start.
+            topic: The name that the run passes to `durable.receive`.
+            value: The value that `durable.receive` returns.
+            id: Messages with the same id are delivered only once. By default, the id is derived
+                from the transaction's id.
+        """
         self._check_not_finished()
         number = len(self._request.operations)
         message_id = f"{self.coordination_id}:{number}" if id is None else id

@@ -70,6 +70,12 @@ class ChromaStore(PointStore):
     A value has the form `{"vector": [...], "payload": {...}, "document": "..."}`. The payload is
     stored as the record's metadata. The vector may be a NumPy array.
 
+    Args:
+        client: The server's URL, a directory for an embedded database, or an existing client.
+        collection: The name of the collection.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+
     Examples:
         >>> texts = ChromaStore("chroma", "texts", staging="texts.db")
         >>> service = CoordinationService({"texts": texts}, journal="memory:")
@@ -91,14 +97,7 @@ class ChromaStore(PointStore):
         *,
         staging: str | os.PathLike[str],
     ) -> None:
-        """Create the store. It connects on first use. The first write creates the collection.
-
-        Args:
-            client: The server's URL, a directory for an embedded database, or an existing client.
-            collection: The name of the collection.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-        """
+        """Create the store. It connects on first use. The first write creates the collection."""
         package = needed("chromadb", "ChromaStore")
         given = client if hasattr(client, "get_or_create_collection") else None
         if given is None and not (isinstance(client, (str, os.PathLike)) and os.fspath(client)):

@@ -67,6 +67,12 @@ class FalkorStore(StagedDuties):
     Concurrent transactions whose operations have the same `key` are mutually exclusive, so a
     checked condition still holds at commit time.
 
+    Args:
+        client: The server's URL, or an existing `FalkorDB` client.
+        graph: The name of the graph.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+
     Examples:
         >>> people = FalkorStore("falkor://localhost:6379", "people", staging="people.db")
         >>> service = CoordinationService({"people": people}, journal="memory:")
@@ -85,14 +91,7 @@ class FalkorStore(StagedDuties):
         *,
         staging: str | os.PathLike[str],
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            client: The server's URL, or an existing `FalkorDB` client.
-            graph: The name of the graph.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-        """
+        """Create the store. It connects on first use."""
         package = needed("falkordb", "FalkorStore")
         self._response_error = needed("redis", "FalkorStore").ResponseError
         given = client if isinstance(client, package.FalkorDB) else None

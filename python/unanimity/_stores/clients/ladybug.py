@@ -47,6 +47,11 @@ class LadybugStore(StagedDuties):
     Concurrent transactions whose operations have the same `key` are mutually exclusive, so a
     checked condition still holds at commit time. Only one process can have the database open.
 
+    Args:
+        database: The path of the database file, or an open `ladybug.Database`.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+
     Examples:
         >>> people = LadybugStore("people.lbug", staging="people.db")
         >>> service = CoordinationService({"people": people}, journal="memory:")
@@ -62,13 +67,7 @@ class LadybugStore(StagedDuties):
     def __init__(
         self, database: Any, name: str = "ladybug", *, staging: str | os.PathLike[str]
     ) -> None:
-        """Create the store. It opens the database on first use.
-
-        Args:
-            database: The path of the database file, or an open `ladybug.Database`.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-        """
+        """Create the store. It opens the database on first use."""
         package = needed("ladybug", "LadybugStore")
         if not isinstance(database, package.Database):
             path = os.fspath(database) if isinstance(database, os.PathLike) else database

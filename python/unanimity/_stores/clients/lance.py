@@ -49,6 +49,17 @@ class LanceStore(PointStore):
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array.
     Several processes can use the table if they share the staging area.
 
+    Args:
+        path: The folder of the database.
+        table: The name of the table.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+        distance: The metric of `nearest`.
+        columns: Maps "key", "vector" and "payload" to column names. The defaults are `id`,
+            `vector` and `payload`.
+        keep_versions_seconds: The age at which compaction removes old versions of the table.
+            The default is 30 seconds for a table that the store created, and otherwise 7 days.
+
     Examples:
         >>> texts = LanceStore("lance", "texts", staging="texts.db")
         >>> service = CoordinationService({"texts": texts}, journal="memory:")
@@ -70,19 +81,7 @@ class LanceStore(PointStore):
         columns: Mapping[str, str] | None = None,
         keep_versions_seconds: float | None = None,
     ) -> None:
-        """Create the store. The first write creates the table if necessary.
-
-        Args:
-            path: The folder of the database.
-            table: The name of the table.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-            distance: The metric of `nearest`.
-            columns: Maps "key", "vector" and "payload" to column names. The defaults are `id`,
-                `vector` and `payload`.
-            keep_versions_seconds: The age at which compaction removes old versions of the table.
-                The default is 30 seconds for a table that the store created, and otherwise 7 days.
-        """
+        """Create the store. The first write creates the table if necessary."""
         folder = os.fspath(path) if isinstance(path, (str, os.PathLike)) else ""
         if not folder or "://" in folder:
             shown = f"a {folder.partition('://')[0]}:// address" if folder else repr(path)

@@ -77,6 +77,13 @@ class QdrantStore(PointStore):
     A check compares the entire value. A collection with cosine distance normalizes its vectors, so
     use `exists` in checks on such a collection.
 
+    Args:
+        client: The server's URL, a directory for Qdrant's local mode (one process at a time),
+            or an existing `QdrantClient`, for example one with an `api_key`.
+        collection: The name of the collection, which you must create yourself.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+
     Examples:
         >>> from qdrant_client import models
         >>> texts = QdrantStore("qdrant", "texts", staging="texts.db")
@@ -99,15 +106,7 @@ class QdrantStore(PointStore):
         *,
         staging: str | os.PathLike[str],
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            client: The server's URL, a directory for Qdrant's local mode (one process at a time),
-                or an existing `QdrantClient`, for example one with an `api_key`.
-            collection: The name of the collection, which you must create yourself.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-        """
+        """Create the store. It connects on first use."""
         package = needed("qdrant_client", "QdrantStore")
         self._models = package.models
         self._collection = checked_text(collection, "collection")

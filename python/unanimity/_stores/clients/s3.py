@@ -55,6 +55,16 @@ class S3Store(StagedStore):
     uploads a local file, whose content is then not stored in the journal. `content_type` is
     optional.
 
+    Args:
+        bucket: The name of the bucket.
+        name: The name of the store in messages.
+        staging: The location of the staging area. See `StagedStore`.
+        prefix: Prepended to every key in the bucket.
+        client: An existing boto3 client. By default, one is created from boto3's own settings.
+        keeps_copies: Whether a prepared put is also stored as a temporary object, so that it
+            survives on a server that removes incomplete uploads. By default, this is enabled
+            only for MinIO.
+
     Examples:
         >>> invoices = S3Store("invoices", staging="invoices.db")
         >>> service = CoordinationService({"invoices": invoices}, journal="memory:")
@@ -75,18 +85,7 @@ class S3Store(StagedStore):
         client: Any = None,
         keeps_copies: bool | None = None,
     ) -> None:
-        """Create the store. It connects on first use.
-
-        Args:
-            bucket: The name of the bucket.
-            name: The name of the store in messages.
-            staging: The location of the staging area. See `StagedStore`.
-            prefix: Prepended to every key in the bucket.
-            client: An existing boto3 client. By default, one is created from boto3's own settings.
-            keeps_copies: Whether a prepared put is also stored as a temporary object, so that it
-                survives on a server that removes incomplete uploads. By default, this is enabled
-                only for MinIO.
-        """
+        """Create the store. It connects on first use."""
         package = needed("boto3", "S3Store")
         if client is not None and not hasattr(client, "create_multipart_upload"):
             raise ConfigError(

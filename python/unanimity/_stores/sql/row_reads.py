@@ -22,7 +22,13 @@ class ReadsRows:
     _native: _engine.NativeStore | _engine.RowSnapshot
 
     async def fetch(self, statement: str, parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
-        """Run a query on committed data. Returns a dict per row, with dates and the like as str."""
+        """Run a query on committed data. Returns a dict per row, with dates and the like as str.
+
+        Args:
+            statement: The query. Its placeholders are `$1`, `$2` and so on in PostgreSQL, and `?`
+                in other databases.
+            parameters: The values of the placeholders, in order.
+        """
         return await self._fetch(statement, parameters, lambda rows, _: rows)
 
     async def fetch_typed(
