@@ -102,8 +102,8 @@ class CustomManager:
 @rule("an unlock fails", "`tx.lock`", "`service.lock`", "`manager.lock`", "a custom manager")
 @pytest.mark.parametrize("raises", [False, True])
 async def test_a_failed_unlock_changes_no_outcome(cell, raises, caplog):
-    """The block returns, or raises its own exception. The release is logged, and retried in the
-    background.
+    """Your block still returns normally, or raises the exception that its own code has raised. The
+    failure is logged, and the release is retried in the background.
     """
     accounts = MemoryStore()
     async with LocalLockManager() as locks:
@@ -272,7 +272,9 @@ def test_the_server_ends_the_transaction_of_a_frozen_process(cell, route, reques
 
 @rule("a pooler stalls", "the journal and the locks", "`PostgresStore`", long=True)
 async def test_a_stalled_pooler_gets_no_further_clients(cell, postgres):
-    """Each component opens at most one more connection, and waits for that one's response."""
+    """Each component, such as the journal or a store, opens at most two more connections to the
+    pooler, and waits for their responses.
+    """
     name = journal_database(postgres)
     with PgBouncer(postgres.port, 1, settings=["admin_users = postgres"]) as pooler:
         dsn = pooler.dsn(name)
@@ -341,10 +343,14 @@ async def service_behind(journal, has_block=False):
     return service, index
 
 
-@rule("a start leaves a store behind", "a block", "`retry`", "`tx.lock`", "`service.lock`")
+@rule(
+    "a service starts while a store lacks a recovered commit",
+    *("a block", "`retry`", "`tx.lock`", "`service.lock`"),
+)
 async def test_a_block_overwrites_no_repair_that_it_has_not_seen(cell, tmp_path):
-    """A block that began before the recovered commit finished, and would replace one of its keys
-    without a lock, is aborted. `retry` repeats it after that commit.
+    """A transaction block is aborted if it began before the store had applied that commit, and
+    would overwrite one of the commit's keys without having locked it. `service.retry` runs the
+    block again once the commit has finished.
     """
 
     async def append(tx):
@@ -411,8 +417,9 @@ async def test_a_repair_aborts_no_other_key_no_prebuilt_request_and_no_repeat(tm
 
 @rule("a failed `gather` leaves a task that hangs", "workflow step", "saga step", "`protect`")
 async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monkeypatch):
-    """The task is cancelled after ten seconds, or half the attempt's remaining time if shorter,
-    and ends before the compensation. Shared and background tasks keep running.
+    """The task is cancelled after ten seconds, or after half of the attempt's remaining time if
+    that is shorter. The compensation starts only once the task has ended. Background tasks, and
+    tasks that other code also awaits, keep running.
     """
     monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
     never, log, others = asyncio.Event(), [], []
@@ -481,7 +488,9 @@ async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monke
     "many items wait for one outage", "eventual requests", "operations", "workflow steps", long=True
 )
 async def test_waiting_items_share_their_backoff(cell):
-    """They share a back-off, and all proceed soon after the outage is over."""
+    """The more of them are waiting, the less often each is retried. All of them proceed soon after
+    the outage is over.
+    """
     count, calls, done, is_down = 200, Counter(), set(), True
 
     async def call(item):
@@ -594,7 +603,9 @@ def interrupted_at(point, work):
 @rule("Ctrl-C in a blocking call", "`service.lock`", "`tx.lock`", "`retry`", "`protect`")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_an_interrupt_reaches_its_caller_and_leaves_no_lock(cell, tmp_path):
-    """The call raises `KeyboardInterrupt`. Its locks are released once its requests finish."""
+    """The call raises `KeyboardInterrupt`. Its locks are released once the requests that it has
+    submitted have finished.
+    """
     locks, files = sync.LocalLockManager(), sync.FileStore(tmp_path / "files")
 
     def put(tx):
