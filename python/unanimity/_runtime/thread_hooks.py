@@ -23,6 +23,9 @@ from .._exceptions import ConfigError
 _ANYIO = "anyio._backends._asyncio"
 # Receives the function's future, and one that is cancelled if its caller stops waiting.
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
+_POOL = "multiprocessing.pool"
+# Receives a function, and its thread unless that is a pool's.
+_Wrap = Callable[[Callable[..., Any], threading.Thread | None], Callable[..., Any]]
 
 
 @cache
@@ -36,23 +39,43 @@ def watch_threads(note: _Note) -> None:
 
 
 @cache
-def watch_starts(note: Callable[[threading.Thread | Future[Any]], None]) -> None:
-    """Report each new thread, and each function that is submitted to a pool, in its caller."""
+def watch_starts(wrap: _Wrap) -> None:
+    """Let their caller wrap the function of each new thread, and each one for a pool of threads."""
     start = threading.Thread.start
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(start)
-    def note_and_start(self: threading.Thread) -> None:
-        note(self)
+    def wrap_and_start(self: threading.Thread) -> None:
+        if (run := wrap(own := self.run, self)) is not own:
+            self.run = run  # type: ignore[method-assign]
         start(self)
 
-    @wraps(submit)
-    def submit_and_note(*arguments: Any, **keywords: Any) -> Future[Any]:
-        note(future := submit(*arguments, **keywords))
-        return future
+    threading.Thread.start = wrap_and_start  # type: ignore[method-assign]
+    _watch_pool(wrap, ThreadPoolExecutor, "submit")
+    if _POOL in sys.modules:
+        _watch_thread_pool(wrap, import_module(_POOL))
+    else:
+        sys.meta_path.insert(0, _AfterImport(_POOL, partial(_watch_thread_pool, wrap)))
 
-    threading.Thread.start = note_and_start  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = submit_and_note  # type: ignore[method-assign]
+
+def _watch_thread_pool(wrap: _Wrap, module: ModuleType) -> None:
+    # The other methods call these.
+    for name in ("apply_async", "_map_async", "imap", "imap_unordered"):
+        _watch_pool(wrap, module.ThreadPool, name)
+
+
+def _watch_pool(wrap: _Wrap, kind: type, name: str) -> None:
+    submit = getattr(kind, name)
+
+    @wraps(submit)
+    def wrap_and_submit(pool: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        if not arguments and "func" in keywords:
+            keywords["func"] = wrap(keywords["func"], None)
+        # A pool of interpreters pickles the function.
+        elif arguments and type(pool).__module__ != "concurrent.futures.interpreter":
+            arguments = wrap(arguments[0], None), *arguments[1:]
+        return submit(pool, *arguments, **keywords)
+
+    setattr(kind, name, wrap_and_submit)
 
 
 class _AfterImport:

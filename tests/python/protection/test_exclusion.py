@@ -7,6 +7,7 @@ import sys
 from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
+from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import Queue
@@ -22,6 +23,7 @@ from unanimity import (
     CoordinationType,
     DeadlockDetected,
     InvalidRequest,
+    JournalError,
     LockTimeout,
     LockType,
     OperationResult,
@@ -283,6 +285,15 @@ async def test_a_request_in_an_outbox_waits_for_a_block_unless_that_awaits_it(ki
         assert not Path("files/a/2").exists() and await service.describe("own") is None
 
 
+async def test_a_block_can_poll_for_the_request_that_it_has_written_to_an_outbox():
+    async with serving_outbox() as (service, write):
+        with suppress(Failure):
+            async with service.protect("job", files("a")):
+                await write("own", put("a/1"))
+                await until(Path("files/a/1").exists)
+                raise Failure
+
+
 async def test_the_first_block_waits_for_a_request_between_an_outbox_and_the_journal():
     async with serving_outbox() as (service, write), opened() as other:
         locks = await Internals(service).lock_manager()
@@ -480,20 +491,59 @@ async def test_a_block_does_not_wait_for_a_transaction_that_awaits_its_task(hold
     assert {it.name for it in Path("files/a").iterdir()} == {"1", "x"}
 
 
-async def test_a_transaction_can_wait_for_an_event_of_a_block_that_it_has_started():
+@pytest.mark.parametrize("wait", ["event", "event with a timeout", "queue", "polling"])
+async def test_a_transaction_can_wait_for_a_block_that_it_has_started(wait, monkeypatch):
     async def block():
         try:
-            async with service.protect("block", files("a"), timeout_seconds=1):
+            async with service.protect("block", files("a"), timeout_seconds=2):
                 pass
         finally:
             has_ended.set()
+            results.put_nowait(None)
 
-    has_ended = asyncio.Event()
+    if wait != "polling":
+        monkeypatch.setattr(membership, "is_long_wait", lambda *_: False)
+    has_ended, results = asyncio.Event(), asyncio.Queue()
+    waits = {"event": has_ended.wait, "queue": results.get}
+    waits["event with a timeout"] = lambda: asyncio.wait_for(has_ended.wait(), 100)
+    waits["polling"] = lambda: until(has_ended.is_set)
     async with opened() as service, service.transaction() as tx:
         await tx.lock("files", "a/1")
         task = asyncio.create_task(block())
-        await has_ended.wait()
+        await waits[wait]()
         await task
+
+
+def test_a_transaction_can_wait_for_an_event_of_a_thread_that_it_has_started(monkeypatch):
+    def block():
+        try:
+            with service.protect("block", files("a"), timeout_seconds=10):
+                entered.append(True)
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(membership, "is_long_wait", lambda *_: False)
+    has_ended, entered = Event(), []
+    service = sync.CoordinationService({"files": sync.FileStore("files")})
+    with service, service.transaction() as tx:
+        tx.lock("files", "a/1")
+        Thread(target=block).start()
+        has_ended.wait()
+    assert entered
+
+
+async def test_a_block_does_not_wait_for_the_write_lock_of_its_own_connection(caplog):
+    async with opened() as service:
+        with closing(sqlite3.connect("rows.db")) as own, own:
+            own.execute("INSERT INTO other (id) VALUES ('1')")
+            for _ in range(2):
+                async with service.protect("block", facts()):
+                    pass
+        # Its registration has not timed out, but gets the lock now.
+        query = "SELECT 1 FROM unanimity_fencing_tokens WHERE resource LIKE 'unanimity.block/%'"
+        assert "other journals" not in caplog.text
+        while not await service.stores["rows"].fetch(query):
+            await asyncio.sleep(0.01)
 
 
 def test_a_block_does_not_wait_for_a_transaction_that_awaits_its_thread():
@@ -545,6 +595,34 @@ async def test_a_cancelled_eventual_request_holds_up_no_block_for_another_store(
                 assert Path("files/a/1").exists()
         finally:
             may_end.set()
+
+
+async def test_a_cancelled_request_keeps_blocks_out_while_it_cannot_be_looked_up(
+    monkeypatch, caplog
+):
+    async def fail(*_):
+        lookups.append(None)
+        raise JournalError("the disk is gone")
+
+    lookups = []
+    async with opened() as service, opened() as other:
+        locks = await Internals(service).lock_manager()
+        held = await locks.acquire_lock("files", LockType.EXCLUSIVE, "test", 100)
+        task = asyncio.create_task(commit(service, "early", put("a/1"), timeout_seconds=100))
+        await until(Internals(service).requests_in_flight)
+        with monkeypatch.context() as patch:
+            patch.setattr(Internals, "describe", fail)
+            task.cancel()
+            await until(lambda: len(lookups) > 1)
+        try:
+            assert caplog.text.count("the disk is gone") == 1
+            with pytest.raises(LockTimeout):
+                async with other.protect("block", files("a"), timeout_seconds=0):
+                    pass
+        finally:
+            await locks.release_lock(held.lock_id, "test")
+        async with other.protect("block", files("a")):
+            assert Path("files/a/1").exists()
 
 
 async def test_waiting_requests_do_not_read_each_other(monkeypatch):
@@ -643,6 +721,13 @@ def by_polling(write, keys, executor, _):
     eventually(lambda: all(it.done() for it in calls))
 
 
+def by_polling_threads(write, keys, *_):
+    threads = [Thread(target=write, args=[it]) for it in keys]
+    for thread in threads:
+        thread.start()
+    eventually(lambda: not any(it.is_alive() for it in threads))
+
+
 def in_reverse(write, keys, *_):
     with ThreadPoolExecutor(1) as own:
         return [it.result() for it in reversed([own.submit(write, key) for key in keys])]
@@ -655,7 +740,9 @@ WAYS_TO_WAIT = {
     "two levels": lambda write, keys, first, pool: first.submit(pool.map, write, keys).result(),
     "queue": through_queue,
     "polling": by_polling,
+    "polling threads": by_polling_threads,
     "reverse": in_reverse,
+    "pool in a thread": lambda write, keys, *_: through_queue(partial(in_reverse, write), [keys]),
 }
 
 
@@ -665,7 +752,7 @@ def test_the_threads_that_a_block_waits_for_belong_to_it(way, monkeypatch):
         with service.protect(key, files("a"), timeout_seconds=30), service.transaction(key) as tx:
             tx.add(**put(key))
 
-    monkeypatch.setattr(membership, "_WAIT_SECONDS_MIN", 0 if way == "polling" else 100)
+    monkeypatch.setattr(membership, "_WAIT_SECONDS_MIN", 0 if way == "polling threads" else 100)
     with (
         sync.CoordinationService({"files": sync.FileStore("files")}) as service,
         ThreadPoolExecutor(2) as executor,
@@ -766,6 +853,38 @@ def choreograph(service, id, *stores):
     steps = [{**put("a/1", it), "compensation": undo} for it in stores]
     kind = CoordinationType.SAGA_CHOREOGRAPHY
     return service.coordinate_transaction(CoordinationRequest(id, kind, [*stores], steps, 30))
+
+
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
+)
+async def test_a_run_does_not_wait_for_the_saga_whose_step_has_started_it(kind):
+    @durable.step
+    async def index() -> bool:
+        with suppress(LockTimeout):
+            async with service.protect("index", files("a"), timeout_seconds=0):
+                return True
+        return False
+
+    @durable.workflow
+    async def inner() -> bool:
+        return await index()
+
+    @durable.workflow
+    async def outer() -> bool:
+        return await inner()
+
+    async def run():
+        entered.append(await (await service.start_workflow(outer)).result())
+
+    entered, stores = [], {"files": FileStore("files"), "library": Step(run)}
+    async with CoordinationService(stores, workflows=[inner, outer]) as service:
+        for id in ("first block", "later block"):
+            undo = {"type": "delete", "key": "a/1"}
+            steps = [{**put("a/1", it), "compensation": undo} for it in stores]
+            request = CoordinationRequest(id, kind, [*stores], steps, 100)
+            assert (await service.coordinate_transaction(request)).success
+    assert entered == [True, True]
 
 
 async def test_a_step_waits_for_another_choreographed_saga():

@@ -4,5 +4,5 @@
 the blocks of dead processes. `storage` has their files. `kinds`, `files`, `rows` and `points` read
 the stores. `gate` keeps other work away from the parts, by the `scopes` in its `entries` and on
 its `board`, and `outbox` connects it to the engine. `membership` says which work is a block's own,
-and `ledger` makes that share the block's fate.
+`activity` guesses what is waiting for it, and `ledger` makes it share the block's fate.
 """

@@ -25,13 +25,16 @@ from ..._runtime.attempt import noting_threads
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.gathers import Gathers, gathers_of_block
+from ..._runtime.loop_thread import is_loop_running_here
 from ..._stores.part import Part
+from ..._stores.sql.outbox import BEFORE_WRITE
 from ..internals import Internals
 from .entries import Entry, running_names
 from .evidence import Pulse, facts_of
 from .files import FolderPart
 from .gate import Gate, Turn
 from .kinds import BYTES_MAX, ITEMS_MAX, Budget, Kind
+from .ledger import add_outbox_request
 from .marks import stamp
 from .membership import Member, is_in_block
 from .parts import locations_of, open_parts
@@ -121,8 +124,16 @@ class Block:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Surround the body, so that the work which it starts belongs to the block."""
-        with noting_threads(self.note_thread), self._member:
-            yield
+        self._note_task()
+        try:
+            with noting_threads(self.note_thread), self._member:
+                yield
+        finally:
+            self._note_task()
+
+    def _note_task(self) -> None:
+        if is_loop_running_here() and (task := asyncio.current_task()) is not None:
+            self._member.tasks.add(task)
 
     async def await_turn(self) -> None:
         """Wait until the parts are free, and renew `lock` for the remaining time."""
@@ -152,6 +163,7 @@ class Block:
         except BaseException:
             self._release()
             raise
+        BEFORE_WRITE.add(add_outbox_request)
         self._member.open()
 
     async def _under_claim(self, work: Awaitable[None]) -> None:
@@ -177,6 +189,8 @@ class Block:
         await gate.await_requests(turn.entry, turn.patience)
         for block, run in turn.runs.items():
             await gate.ledger(block).add_request(run, [UNSURE], run)
+        for outer in turn.blocks:
+            await turn.note_origin(outer.id, None)
 
     async def _take_claim(self, patience: Patience) -> None:
         """Wait until no erasure is running, and the name has no open block."""
@@ -323,6 +337,7 @@ class Block:
             lent.withdraw()
         restore = Restore(self._gate, self._slot, record)
         if record is self._record and self._turn is not None:
-            await restore.run_for(self._turn.entry, self._parts)
+            await self._member.await_workers()
+            await restore.run_for(self._turn.entry, self._parts, self._member)
         else:
             await restore.run()

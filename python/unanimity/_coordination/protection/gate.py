@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from time import monotonic
@@ -21,8 +21,16 @@ from weakref import WeakValueDictionary, ref
 from ..._base.contexts import asynccontextmanager
 from ..._base.forks import cached_property
 from ..._base.ids import mint
+from ..._base.log import logger
 from ..._engine import RUN_KEY, Coordinator
-from ..._exceptions import DeadlockDetected, LockTimeout, ServiceClosed, StoreError, UnanimityError
+from ..._exceptions import (
+    DeadlockDetected,
+    InvalidRequest,
+    LockTimeout,
+    ServiceClosed,
+    StoreError,
+    UnanimityError,
+)
 from ..._runtime.attempt import CURRENT, Attempt
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
@@ -30,11 +38,18 @@ from ..._stores.names import _unwrapped
 from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
 from ..adapters import is_native_store
 from ..internals import Internals
+from ..transactions.retry_loop import Backoff
 from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names
 from .files import OWN_FOLDER, identity_of_folder
-from .holders import Holder
 from .ledger import Ledger, refusal_of_undone
-from .membership import Member, is_in_block, members_around, members_waiting
+from .membership import (
+    Holder,
+    Member,
+    is_in_block,
+    members_around,
+    members_waiting,
+    starting_blocks,
+)
 from .scopes import (
     OUTSIDE,
     UNSURE,
@@ -58,10 +73,12 @@ if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
     from ..service import ServiceCore
 
+_LOG = logger("unanimity")
 # New work gives way to an older waiter for this long. The waiter's blocker may be waiting for it.
 _COURTESY_SECONDS = 2
 # How often the record of a request without a caller is looked for.
 _RECORD_SECONDS = 0.1
+_LOOKUP_SECONDS_MAX = 5
 _OPEN_MAX = 100_000
 # See `UNDOABLE_KEY` in `model/notes.rs`.
 _UNDOABLE_KEY = "unanimity.undoable"
@@ -97,14 +114,23 @@ class Passage(Member):
 
     async def _withdraw_at_end(self, service: ServiceCore) -> None:
         """A request continues if its caller is cancelled."""
-        try:
-            await _until_answered(Internals(service), self._request_id)
-        except ServiceClosed:
-            # The request may be draining. The end of the shutdown removes its entry.
-            return
-        except UnanimityError:
-            pass
-        self._withdraw()
+        has_failed, backoff = False, Backoff(_RECORD_SECONDS, _LOOKUP_SECONDS_MAX)
+        while True:
+            try:
+                await _until_answered(Internals(service), self._request_id)
+            except ServiceClosed:
+                # The request may be draining. The end of the shutdown removes its entry.
+                return
+            except InvalidRequest:
+                # It has ended without a record.
+                return self._withdraw()
+            except UnanimityError as error:
+                if not has_failed:
+                    _LOG.warning("blocks wait until %s can be read: %s", self._request_id, error)
+                has_failed = True
+                await backoff.sleep()
+            else:
+                return self._withdraw()
 
 
 class Turn:
@@ -121,6 +147,8 @@ class Turn:
         self.writes: list[Write] = []
         """What a request may change."""
         self.is_in_outbox = False
+        self._hosts: set[str] = set()
+        self._runs: list[str] | None = None
         self._gate = gate
         self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
         if seconds is None:
@@ -130,14 +158,15 @@ class Turn:
 
     def join(self, members: list[Member]) -> None:
         """Make the entry belong to these blocks, and to those that they belong to."""
-        ids = (id for it in members for id in (*it.parents, it.id))
+        self._add_parents(id for it in members for id in (*it.parents, it.id))
+
+    def _add_parents(self, ids: Iterable[str]) -> None:
         self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
 
     def join_holds(self) -> None:
         """Make a block belong to the open transactions that cannot end before it does."""
         times = self.patience.spent, self.patience.left
-        ids = (id for id, it in self._gate.holders.items() if it.awaits_caller(*times))
-        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
+        self._add_parents(id for id, it in self._gate.holders.items() if it.awaits_caller(*times))
 
     async def try_to_pass(self) -> bool:
         """Become active, unless something is in the way."""
@@ -181,12 +210,12 @@ class Turn:
         met = [it for it in others if overlap(it.scopes, own.scopes)]
         blocks = (it for it in met if it.is_block and it.state == ACTIVE)
         if strangers := [it for it in blocks if it.id not in own.parents]:
-            self.join(members_waiting(gate.storage.journal))
             await self._join_through_runs(strangers)
             if self.is_in_outbox:
                 own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
-        if own.is_block:
-            self._join_through_steps([it for it in met if not it.is_block])
+            self._join_waiting()
+        if own.is_block and (requests := [it for it in met if not it.is_block]):
+            await self._join_through_steps(requests)
         outer = [it for it in everything if it.id in own.parents]
         running = [it for it in outer if it.state == ACTIVE]
         # A failed block waits for the nested ones on its parts, which must be able to finish.
@@ -233,29 +262,53 @@ class Turn:
         held = (it for it in (*entries, *self._gate.entries.own()) if it.state != WAITING)
         return any(it.id in own.parents or (it.name == own.name and it is not own) for it in held)
 
+    def _join_waiting(self) -> None:
+        """Pass the blocks that await the calling thread, as a guest unless they have started it."""
+        own = {id for it in starting_blocks() for id in (*it.parents, it.id)}
+        own.update(self.entry.parents)
+        self.join(members_waiting(self._gate.storage.journal))
+        self._hosts.update(it for it in self.entry.parents if it not in own)
+
+    async def note_origin(self, block: str, id: str | None) -> None:
+        """Tell a block who is behind a request, or else a nested block, that has passed it."""
+        if block in self._hosts:
+            await self._gate.ledger(block).add_foreign([id])
+        for member in starting_blocks():
+            if member.id == block:
+                member.note_work(id)
+
+    async def _calling_runs(self) -> list[str]:
+        """Return the run whose step or transaction is calling, and its ancestors."""
+        if self._runs is None:
+            internals, runs = Internals(self._gate.service), []
+            run = internals.workflows.current_run() if internals.workflows else None
+            while run is not None:
+                runs.append(run)
+                record = await internals.describe(run)
+                run = None if record is None else record.metadata.get(RUN_KEY)
+            self._runs = runs
+        return self._runs
+
     async def _join_through_runs(self, blocks: list[Entry]) -> None:
         """A run may be executed by any process, so the ledgers say whose it is."""
-        internals = Internals(self._gate.service)
-        run = internals.workflows.current_run() if internals.workflows else None
-        started = {it.id: self._gate.ledger(it.id).runs() for it in blocks} if run else {}
-        while run is not None and any(started.values()):
-            self.runs |= {block: run for block, runs in started.items() if run in runs}
-            record = await internals.describe(run)
-            run = None if record is None else record.metadata.get(RUN_KEY)
-        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *self.runs]))
+        runs = await self._calling_runs()
+        for block in blocks if runs else ():
+            started = self._gate.ledger(block.id).runs()
+            self.runs.update((block.id, it) for it in runs if it in started)
+        self._add_parents(self.runs)
 
-    def _join_through_steps(self, requests: list[Entry]) -> None:
-        """The steps of a choreography come from a bus, without the context of their request."""
+    async def _join_through_steps(self, requests: list[Entry]) -> None:
+        """Runs and the steps of a choreography lack the context of their request."""
         names: set[str] = set()
-        reached = [CURRENT.get()]
+        starters = map(self._gate.requesters.get, await self._calling_runs())
+        reached = [CURRENT.get(), *(it for it in starters if it is not None and not it.is_over)]
         while reached:
             if (attempt := reached.pop()) is not None:
                 reached.append(attempt.parent)
                 if (name := attempt.coordination_id) is not None and name not in names:
                     names.add(name)
                     reached.append(self._gate.requesters.get(name))
-        ids = (it.id for it in requests if it.name in names)
-        self.entry.parents = list(dict.fromkeys([*self.entry.parents, *ids]))
+        self._add_parents(it.id for it in requests if it.name in names)
 
     async def _clear(self, slot: str, record: Record) -> bool:
         """Restore a block that no process is running. Returns whether it is out of the way."""
@@ -291,7 +344,7 @@ class Gate:
         self.holders: dict[str, Holder] = {}
         """Who has called `hold`, by the id of its entry."""
         self.requesters: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
-        """The attempt that has submitted a request, by the request's id."""
+        """The attempt that has submitted a request or started a run, by that one's id."""
         self.calls_python = not all(map(is_native_store, service.stores.values()))
         """Whether a request can run code that might begin a block."""
         self._service = ref(service)
@@ -553,6 +606,7 @@ class Gate:
             effects = [it.effect_on(block.scopes) for it in writes]
             if any(it != OUTSIDE for it in effects):
                 await self.ledger(block.id).add_request(id, effects, turn.runs.get(block.id))
+                await turn.note_origin(block.id, id)
             if is_named and UNSURE in effects and block.id in members:
                 unsure.append((members[block.id], await _fingerprint(members[block.id], service)))
         return unsure
@@ -589,6 +643,10 @@ class Gate:
 
     async def before_run(self, id: str) -> None:
         """Add a new run to the enclosing blocks. Raises if a restore has undone it in part."""
+        if (attempt := CURRENT.get()) is not None and attempt.group:
+            self.requesters[id] = attempt
+        if not self.is_used():
+            return
         service = self.service
         if (refusal := await refusal_of_undone(service, self.storage, id)) is not None:
             refusal.raise_for_state()
@@ -600,6 +658,7 @@ class Gate:
         if blocks and await Internals(service).status_of(id) is None:
             for block in blocks:
                 await self.ledger(block.id).add_run(id, may_have_written=False)
+                block.note_work(id)
                 if id not in block.generated_ids:
                     block.fingerprints[id] = await _fingerprint(block, service)
 
@@ -670,8 +729,7 @@ async def _until_answered(internals: Internals, id: str) -> None:
     try:
         record = None
         while record is None and not (await asyncio.wait([end], timeout=_RECORD_SECONDS))[0]:
-            with suppress(UnanimityError):
-                record = await internals.describe(id)
+            record = await internals.describe(id)
         if record is None or record.coordination_type is not CoordinationType.EVENTUAL_CONSISTENCY:
             await end
     finally:

@@ -15,6 +15,7 @@ from ..._engine import Coordinator
 from ..._runtime.bridge import in_thread
 from ..._types import CoordinationResult, Outcome, TransactionState
 from ..internals import Internals
+from .membership import starting_blocks
 from .scopes import INSIDE, OUTSIDE, UNSURE
 from .storage import Storage
 
@@ -55,12 +56,24 @@ class Ledger:
         """Record a request that may change the parts of a parked block. None has done so."""
         await self._add(later=id)
 
+    async def add_foreign(self, ids: Iterable[str | None]) -> None:
+        """Record work that may have served another request. None stands for a nested block."""
+        await self._add(foreign=list(ids))
+
+    def foreign_work(self) -> list[str]:
+        """Name that work, as far as the restore that has been judged would undo it."""
+        ids = {id for it in self._lines("foreign") for id in it["foreign"]}
+        return sorted(it or "a nested block" for it in ids & {None, *self._verdicts()})
+
+    def _verdicts(self) -> dict[str, str]:
+        return next((it["verdicts"] for it in self._lines("verdicts")), {})
+
     async def add_awaited(self, id: str) -> None:
         """Record that the block is waiting for a request that may be in an outbox."""
         await self._add(awaited=id)
 
     def awaits(self, id: str) -> bool:
-        """Whether `add_awaited` has recorded this request."""
+        """Whether the block has written this request to an outbox, or is waiting for it."""
         return any(it["awaited"] == id for it in self._lines("awaited"))
 
     def has_request(self, id: str) -> bool:
@@ -118,7 +131,7 @@ class Ledger:
 
     async def settle(self, slot: str) -> None:
         """Carry out the verdicts, after the restore."""
-        verdicts: dict[str, str] = next((it["verdicts"] for it in self._lines("verdicts")), {})
+        verdicts = self._verdicts()
         for id in verdicts:
             if (record := await self._internals.describe(id)) is not None:
                 began_at = record.created_at.isoformat()
@@ -128,6 +141,14 @@ class Ledger:
             _, kept = await self._internals.call_engine(remove, whole)
             for id in set(whole).difference(kept):
                 self._storage.unmark_undone(id)
+
+
+def add_outbox_request(id: str) -> None:
+    """Make a request that the caller writes to an outbox belong to the caller's blocks."""
+    for block in starting_blocks():
+        # A blocking caller may have no event loop.
+        Storage(block.journal).add_to_ledger(block.id, {"awaited": id})
+        block.note_work(id)
 
 
 async def refusal_of_undone(

@@ -7,12 +7,16 @@ number. Stores keep them with their fencing tokens, and a folder as small files.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 from ..._base.log import logger
 from ..._exceptions import StoreError
+from ..._runtime.cleanup import run_later
 from ..._runtime.system import sync_file, sync_folder
 from ..._stores.staged.duties import in_thread
 from .files import OWN_FOLDER, FolderPart
@@ -30,6 +34,9 @@ _SELECT = (
 )
 # More would not fit a name. Leaving any out only widens the scope.
 _DIGESTS_MAX = 8
+_LOCK_SECONDS = 1
+# By SQLite file, the latest write that continues in the background.
+_late: WeakValueDictionary[Path, asyncio.Future[None]] = WeakValueDictionary()
 
 
 def _digest(text: str) -> str:
@@ -69,11 +76,23 @@ async def _write(part: Kind, name: str, marks: dict[str, int]) -> None:
     number = max(time.time_ns() // 1000, marks.get(name, 0) + 1)
     if isinstance(part, FolderPart):
         await in_thread(_write_file, part, name, number)
-    elif (write := getattr(part.store, "_raise_token_floor", None)) is not None:
+    elif not isinstance(part, RowsPart) or part.path is None:
+        await _write_token(part, name, number)
+    else:
+        # The application's own connection may hold SQLite's write lock until after the block.
+        is_locked = (late := _late.get(part.path)) is not None and not late.done()
+        write = run_later(_write_token(part, name, number))
+        if not is_locked and (await asyncio.wait([write], timeout=_LOCK_SECONDS))[0]:
+            write.result()
+        else:
+            _late[part.path] = write
+
+
+async def _write_token(part: Kind, name: str, number: int) -> None:
+    if (write := getattr(part.store, "_raise_token_floor", None)) is not None:
         try:
             await write(_PREFIX + name, number, "unanimity.no-keys/")
         except StoreError as error:
-            # The application's own connection may be holding the database's write lock.
             _warn(part, error)
 
 

@@ -1,43 +1,50 @@
-"""Says to which blocks of this process the current task or thread belongs.
+"""Records which blocks, requests and transactions of this process have started the current work.
 
-Tasks and `asyncio.to_thread` inherit a context. Other threads have none, and may as well serve
-another request, so they belong to a block only while that is waiting for them. If the block has
-started them, any long wait counts.
+The context has this relation. Tasks inherit it, and hooks pass it on to threads and to the
+functions of pools. A task or a thread may also be a *worker* that serves other requests, which
+shows only if it outlives its block. Work that a block awaits but has not started is its *guest*.
+Invariant: the commits of such a worker, and those of a guest, are never undone without an operator.
 """
 
 from __future__ import annotations
 
-import sys
+import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping
-from concurrent import futures
-from concurrent.futures.thread import _WorkItem
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from time import monotonic
-from types import FrameType
-from typing import Any
-from weakref import WeakKeyDictionary
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
 from ..._runtime.attempt import CURRENT
 from ..._runtime.loop_thread import is_loop_running_here, waiting_thread
 from ..._runtime.thread_hooks import watch_starts
+from .activity import Threads, awaiting_futures, calling_thread, is_idle
 
-# A block that waits less than this for a thread only checks whether that has finished.
+# After this long, work passes its starter, which may be polling for it.
 _WAIT_SECONDS_MIN = 10
-# The functions that wait, with the variable that says for what. These raise on a timeout.
-_DEMANDS = {
-    futures.Future.result.__code__: "self",
-    futures.Future.exception.__code__: "self",
-    futures.as_completed.__code__: "fs",
-}
-_WAITS = {
-    threading.Thread.join.__code__: "self",
-    futures.wait.__code__: "fs",
-    threading.Condition.wait.__code__: "self",
-}
+# How long a failed block waits for the end of the tasks and threads that have committed.
+_ENDING_SECONDS = 10
+_POLL_SECONDS = 0.005
+
+
+class _Start(NamedTuple):
+    """The start of a thread, which has the current work or has started it."""
+
+    thread: threading.Thread
+    members: WeakSet[Member]
+    at: float | None
+    """None if an event loop has started it, which never waits for its threads itself."""
+
+
 _around: ContextVar[tuple[Member, ...]] = ContextVar("unanimity_blocks", default=())
+_starts: ContextVar[tuple[_Start, ...]] = ContextVar("unanimity_starts", default=())
 _open: list[Member] = []
+# A blocking call cannot change the context of its thread.
+_holders_with_threads: set[Holder] = set()
 
 
 class Member:
@@ -50,16 +57,17 @@ class Member:
         self.parents: list[str] = []
         self.is_open = False
         """Whether it is a block that has been entered, and has neither succeeded nor failed."""
-        self.threads: dict[futures.Future[Any], Any] = {}
+        self.threads: dict[Future[Any], Any] = {}
         """The functions that its tasks have awaited in an executor."""
-        self.started: MutableMapping[object, float] = {}
-        """When it has started each thread, or submitted each function to a pool."""
+        self.tasks: WeakSet[object] = WeakSet()
+        """The tasks that run its body."""
         self.generated_ids: set[str] = set()
         """The ids of its work that is rarely repeated, and so not worth a fingerprint."""
         self.fingerprint: Callable[[object], Awaitable[str | None]] | None = None
         """Returns a digest of the parts, if it is given the block's own service."""
         self.fingerprints: dict[str, str | None] = {}
         """That digest at the start of each of its runs."""
+        self._work: WeakKeyDictionary[object, set[str | None]] = WeakKeyDictionary()
         self._thread = threading.get_ident()
         self._attempt = CURRENT.get()
         self._checkpoint: Callable[[], None] | None = None
@@ -74,8 +82,7 @@ class Member:
 
     def open(self) -> None:
         """Begin to hold back the checkpoints of the block's step."""
-        watch_starts(_note_start)
-        self.started = WeakKeyDictionary()
+        watch_starts(_carried)
         self.is_open = True
         _open.append(self)
 
@@ -88,64 +95,116 @@ class Member:
                 self._checkpoint()
             self._checkpoint = None
 
-    def _is_waiting_for(self, work: list[Any], threads: dict[int, _Activity]) -> bool:
-        awaited: set[object] = set(self.threads.copy())
-        is_idle, others = False, dict(threads)
-        reached = [self._thread]
-        while reached:
-            for activity in filter(None, (others.pop(it, None) for it in reached)):
-                awaited |= activity.awaited
-                is_idle |= bool(activity.awaited)
-            reached = [id for id, it in others.items() if not awaited.isdisjoint(it.work)]
+    def has_started_caller(self) -> bool:
+        """Whether the current work descends from it."""
+        return self in _around.get() or any(self in it.members for it in _starts.get())
+
+    def is_waiting(self, threads: Threads) -> bool:
+        """Whether a block seems to be waiting for the calling thread."""
+        is_awaited, is_idle = threads.waits_of(self._thread, self.threads.copy())
+        at = next((it.at for it in _starts.get() if self in it.members), None)
         # A wait for a queue or an event, or a polling loop, does not say whom it is for.
-        started_at = None if work[0] is None else self.started.get(work[0])
-        if started_at is not None and (is_idle or monotonic() - started_at > _WAIT_SECONDS_MIN):
+        return is_awaited or (at is not None and (is_idle or is_long_wait(monotonic() - at, None)))
+
+    def note_work(self, id: str | None) -> None:
+        """Remember the tasks and threads behind a request, a run, or else a nested block."""
+        workers: list[object] = [it.thread for it in _starts.get() if self in it.members]
+        attempt = CURRENT.get()
+        # The task of a step goes on to other calls.
+        is_step = attempt is not None and attempt is not self._attempt and not attempt.is_over
+        if waiting_thread() is None and is_loop_running_here() and not is_step:
+            inside = (it for it, at in awaiting_futures().items() if self in at.get(_around, ()))
+            workers += (it for it in inside if isinstance(it, asyncio.Task))
+        for worker in workers:
+            self._work.setdefault(worker, set()).add(id)
+
+    def work_of_survivors(self) -> set[str | None]:
+        """Return the arguments of `note_work` whose tasks or threads are still running."""
+        workers = ((it(), self._work.get(it() or self, ())) for it in self._work.keyrefs())
+        return {id for it, ids in workers if it not in self.tasks and _is_running(it) for id in ids}
+
+    async def await_workers(self) -> None:
+        """Give the tasks and threads that have worked for a failed block the time to end."""
+        deadline = monotonic() + _ENDING_SECONDS
+        while self.work_of_survivors() and monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+def _is_running(worker: object) -> bool:
+    if isinstance(worker, threading.Thread):
+        return worker.is_alive()
+    return isinstance(worker, asyncio.Task) and not worker.done()
+
+
+class Holder(Member):
+    """An open transaction that holds a lock.
+
+    A block must not wait for one that awaits it. A block in the background must: the commit would
+    otherwise wait for the block, whose writes and restore may need the lock.
+    """
+
+    def __init__(self, opener: object) -> None:
+        """Add the current caller to the one that has begun the transaction."""
+        # The other fields of a member concern only blocks.
+        self.journal, self.is_open = Path(), False
+        self.callers = {opener, current_caller()}
+        ended = [it for it in _around.get() if isinstance(it, Holder) and not it.callers]
+        _around.set((*(it for it in _around.get() if it not in ended), self))
+        if any(isinstance(it, int) for it in self.callers):
+            watch_starts(_carried)
+            _holders_with_threads.add(self)
+
+    def end(self) -> None:
+        """Forget the callers."""
+        self.callers = set()
+        _holders_with_threads.discard(self)
+
+    def awaits_caller(self, waited: float, left: float | None) -> bool:
+        """Whether it seems to await the current block, given that one's spent and left time."""
+        if current_caller() in self.callers or not self.callers.isdisjoint(awaiting_futures()):
             return True
-        return not awaited.isdisjoint(work)
+        waits = [
+            Threads().waits_of(it) if isinstance(it, int) else (False, is_idle(it))
+            for it in self.callers
+        ]
+        may_be_waiting = any(it for _, it in waits) or is_long_wait(waited, left)
+        return any(it for it, _ in waits) or (may_be_waiting and self.has_started_caller())
 
 
-class _Activity:
-    """What a thread is doing at one moment."""
-
-    def __init__(self, thread: threading.Thread | None, frame: FrameType | None) -> None:
-        self.work: list[Any] = [thread]
-        """The future of the function that it is running, its thread, and its job in a pool."""
-        self.awaited: set[object] = set()
-        pool: Any = sys.modules.get("multiprocessing.pool")
-        for it in _stack(frame):
-            if (code := it.f_code) is _WorkItem.run.__code__:
-                self.work.insert(0, getattr(it.f_locals.get("self"), "future", thread))
-            elif (name := _DEMANDS.get(code) or _WAITS.get(code)) is not None:
-                found, timeout = it.f_locals.get(name, ()), it.f_locals.get("timeout")
-                # Until the function has made a set of its futures, it may be consuming an iterator.
-                if name == "fs" and type(found) is not set:
-                    continue
-                if timeout is None or timeout >= _WAIT_SECONDS_MIN - 1 or code in _DEMANDS:
-                    self.awaited.update([found] if name == "self" else found)
-            elif pool is not None and it.f_globals is vars(pool):
-                if code.co_name == "worker":
-                    self.work.append(("job", it.f_locals.get("job")))
-                elif code.co_name in ("get", "wait", "next"):
-                    self.awaited.add(("job", getattr(it.f_locals.get("self"), "_job", -1)))
+def current_caller() -> object:
+    """Return the current task, or the id of the thread for which that is running."""
+    return asyncio.current_task() if (thread := waiting_thread()) is None else thread.ident
 
 
-def _note_start(work: threading.Thread | futures.Future[Any]) -> None:
-    if not _open:
-        return
-    # The package and an event loop start the workers of pools, which later serve other requests.
-    if isinstance(work, threading.Thread) and (
-        is_loop_running_here() or work.name.startswith("unanimity")
-    ):
-        return
-    for member in _around.get():
-        if member.is_open:
-            member.started[work] = monotonic()
+def _carried(function: Callable[..., Any], thread: threading.Thread | None) -> Callable[..., Any]:
+    """Make a new thread's function, or one for a pool, descend from the current work."""
+    own = threading.get_ident()
+    around = (*_around.get(), *(it for it in _holders_with_threads.copy() if own in it.callers))
+    starts = _starts.get()
+    if thread is None:
+        # Even without members, since an open block may have started the pool's thread.
+        return partial(_call, around, starts, function) if around or starts or _open else function
+    members = WeakSet([*around, *(member for it in starts for member in it.members)])
+    if not members or thread.name.startswith("unanimity"):
+        return function
+    start = _Start(thread, members, None if is_loop_running_here() else monotonic())
+    return partial(_call, (), (*starts, start), function)
 
 
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+def _call(
+    around: tuple[Member, ...],
+    starts: tuple[_Start, ...],
+    function: Callable[..., Any],
+    /,
+    *arguments: Any,
+    **keywords: Any,
+) -> Any:
+    tokens = _around.set(around), _starts.set(starts)
+    try:
+        return function(*arguments, **keywords)
+    finally:
+        _around.reset(tokens[0])
+        _starts.reset(tokens[1])
 
 
 def members_around(journal: Path) -> list[Member]:
@@ -154,30 +213,23 @@ def members_around(journal: Path) -> list[Member]:
 
 
 def members_waiting(journal: Path) -> list[Member]:
-    """Return the blocks that are waiting for the calling thread."""
-    return _waiting_among([it for it in _open if it.journal == journal])
+    """Return the blocks that seem to be waiting for the calling thread."""
+    caller = calling_thread()
+    if not (others := [it for it in _open if it._thread != caller and it.journal == journal]):
+        return []
+    threads = Threads()
+    return [it for it in others if it.is_waiting(threads)]
 
 
-def is_awaited_by(thread: int) -> bool:
-    """Whether another thread is waiting for the result of the calling one."""
-    member = Member("", Path())
-    member._thread = thread
-    return bool(_waiting_among([member]))
+def starting_blocks() -> list[Member]:
+    """Return the open blocks of all journals that have started the current work."""
+    found = [*_around.get(), *(member for it in _starts.get() for member in it.members)]
+    return [it for it in dict.fromkeys(found) if it.is_open]
 
 
 def is_long_wait(waited: float, left: float | None) -> bool:
     """Whether a wait has lasted so long, or used so much of its time, that it may be mutual."""
     return waited > _WAIT_SECONDS_MIN or (left is not None and waited >= left)
-
-
-def _waiting_among(members: list[Member]) -> list[Member]:
-    caller = threading.get_ident() if (waiting := waiting_thread()) is None else waiting.ident
-    if not (others := [it for it in members if it._thread != caller]):
-        return []
-    objects = {it.ident: it for it in threading.enumerate()}
-    threads = {id: _Activity(objects.get(id), it) for id, it in sys._current_frames().items()}
-    work = threads[caller].work if caller in threads else [objects.get(caller)]
-    return [it for it in others if it._is_waiting_for(work, threads)]
 
 
 def is_in_block() -> bool:

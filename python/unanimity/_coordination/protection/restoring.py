@@ -36,6 +36,7 @@ from .waiting import Patience
 if TYPE_CHECKING:
     from ..service import ServiceCore
     from .gate import Gate
+    from .membership import Member
 
 _LOG = logger("unanimity")
 # A block may have made its parts larger than it could have saved them.
@@ -87,13 +88,18 @@ class Restore:
         self._record = record
         self._ledger = gate.ledger(record.id)
         self._is_forced = is_forced
+        self._member: Member | None = None
         self._own_parts: list[Kind] = []
         self._pulse: Pulse | None = None
 
-    async def run_for(self, entry: Entry, parts: list[Kind]) -> None:
+    async def run_for(self, entry: Entry, parts: list[Kind], member: Member) -> None:
         """Restore a block that has just failed in this process, so its copy certainly applies."""
-        self._own_parts, self._is_forced = parts, True
+        self._own_parts, self._member = parts, member
         await self._run(entry)
+
+    @property
+    def _needs_evidence(self) -> bool:
+        return not self._is_forced and self._member is None
 
     async def run(self) -> None:
         """Restore the parts and end the block, or park it and raise StoreError."""
@@ -130,6 +136,8 @@ class Restore:
         is_applied = await self._is_applied()
         head: Head = await in_thread(self._storage.saved, self._slot, self._record)
         await self._await_inner_work(entry)
+        if self._member is not None and (shared := self._member.work_of_survivors()):
+            await self._ledger.add_foreign(shared)
         parts = await open_parts(self._service.stores, head.parts, journal)
         for part, before in zip(parts, head.parts, strict=True):
             if set(here := locations_of(part, journal)).isdisjoint(before.locations):
@@ -137,7 +145,7 @@ class Restore:
         for part, own in zip(parts, self._own_parts, strict=False):
             if isinstance(part, FolderPart) and isinstance(own, FolderPart):
                 part.open_at_start = own.open_at_start
-        if not self._is_forced:
+        if self._needs_evidence:
             await self._check_stores(parts, head.facts.get("stores", []))
         for part, before in zip(parts, head.parts, strict=True):
             part.check_layout(before.layout)
@@ -208,7 +216,7 @@ class Restore:
                 now.append(await part.read(budget, before[-1]))
             elif difference := await in_thread(part.compare, saved.values, budget):
                 folders.append((part, saved, difference))
-                is_checked = fact and not self._is_forced
+                is_checked = fact and self._needs_evidence
                 if is_checked and (why := await later_write(part, difference, fact, last_pulse)):
                     raise _Outdated(why)
 
@@ -218,6 +226,12 @@ class Restore:
 
         await self._ledger.judge(has_key)
         if folders or now != before:
+            if not self._is_forced and (foreign := self._ledger.foreign_work()):
+                raise _Outdated(
+                    f"a restore would undo {foreign[0]}, which may have served another request, "
+                    "because its task or thread has outlived the block, or was not started by it; "
+                    "start shared workers before the first block, and end a block's own inside it"
+                )
             await self._commit(others, now, before, folders)
 
     async def _commit(

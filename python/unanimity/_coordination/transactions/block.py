@@ -42,7 +42,7 @@ from ..._types import (
 )
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
-from ..protection.holders import current_caller
+from ..protection.membership import current_caller
 from ..service_locks import KEY_TIMEOUT, KeyLocks, names_held_in
 
 if TYPE_CHECKING:

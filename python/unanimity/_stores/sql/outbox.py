@@ -7,6 +7,7 @@ because after the user's commit only an operator could fix it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from ..._base.formatting import normalized_level
@@ -53,6 +54,8 @@ _TABLE_EXISTS = {
 # The error codes for a missing table in PostgreSQL and in MySQL.
 _UNDEFINED_TABLE = "42P01"
 _NO_SUCH_TABLE = 1146
+BEFORE_WRITE: set[Callable[[str], None]] = set()
+"""The functions that are told the id of each request, in the context of its writer."""
 
 
 class SqlStore(Protocol):
@@ -96,6 +99,8 @@ async def write_intent(
             traced_metadata(dict(request.metadata or {})), "metadata", for_jsonb=is_postgres
         ),
     )
+    for note in BEFORE_WRITE.copy():
+        note(request.coordination_id)
     try:
         await driver.row(_POSTGRES_INSERT if is_postgres else _INSERT, *values)
     except Exception as error:

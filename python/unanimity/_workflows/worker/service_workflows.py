@@ -289,7 +289,7 @@ class Workflows:
         run_id, arguments = known.bind_start(args, kwargs, run_id)
         run_id = run_id or generated_id(mint())
         await self.internals.ready()
-        if (gate := self.internals.gate) is not None and gate.is_used():
+        if (gate := self.internals.gate) is not None:
             await gate.before_run(run_id)
         if problem := await problem_with(locks_to_confirm()):
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
