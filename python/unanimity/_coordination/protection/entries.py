@@ -119,11 +119,11 @@ class Entries:
     def read(self, *, with_requests: bool) -> list[Entry]:
         """Return the entries of live services, and remove the others."""
         folders = [self._storage.log, *[self._storage.copies] * with_requests]
-        found, is_alive = [], {}
-        for folder, name in ((at, it) for at in folders for it in names_in(at, ".entry", ".new")):
-            if (own := self._published.get(name)) is not None:
-                found.append(own)
-                continue
+        is_alive = {}
+        own = self._published.copy()
+        found = [it for it in own.values() if it.is_block or with_requests]
+        names = ((at, {*names_in(at, ".entry", ".new")} - own.keys()) for at in folders)
+        for folder, name in ((at, it) for at, others in names for it in others):
             path, owner = folder / name, name.partition(".")[0]
             if owner not in is_alive:
                 is_alive[owner] = owner == self._owner or self._claim_of(owner).is_held()

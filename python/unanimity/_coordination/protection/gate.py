@@ -227,7 +227,8 @@ class Turn:
         passed = waiting | {it.id for it in running}
         self.blocks = [it for it in met if it.is_block and it.id in passed]
         passed |= {it.id for it in met if self._keeps_out_of(it)}
-        is_courteous = monotonic() < self._courtesy_until and not self._holds_any(everything)
+        is_courteous = met and monotonic() < self._courtesy_until
+        is_courteous = is_courteous and not self._holds_any(everything)
         entries = [
             it
             for it in met

@@ -12,9 +12,8 @@ import sys
 from _thread import RLock
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from ..._base.contexts import contextmanager
 
@@ -39,13 +38,22 @@ def id_of(status: os.stat_result) -> FileId:
     return status.st_dev, status.st_ino
 
 
-@dataclass(frozen=True)
-class Handle:
+class Handle(NamedTuple):
     """A descriptor of the application."""
 
     number: int
-    flags: int
     status: os.stat_result
+
+    @property
+    def flags(self) -> int:
+        """How it is open. Few of a process's descriptors are worth this system call."""
+        if sys.platform != "win32":
+            import fcntl
+
+            with suppress(OSError):
+                if id_of(os.fstat(self.number)) == id_of(self.status):
+                    return fcntl.fcntl(self.number, fcntl.F_GETFL)
+        return os.O_RDONLY
 
     @property
     def writes(self) -> bool:
@@ -70,8 +78,8 @@ class Handle:
 
     def former_path(self) -> Path | None:
         """Return the path of a file that has been deleted, if the system tells."""
-        with suppress(OSError):
-            if self.status.st_nlink == 0:
+        if self.status.st_nlink == 0:
+            with suppress(OSError):
                 path = Path(_DESCRIPTORS, str(self.number)).readlink()
                 return Path(str(path).removesuffix(" (deleted)"))
         return None
@@ -85,14 +93,14 @@ class OpenFiles:
         self.handles: dict[FileId, list[Handle]] = {}
         if sys.platform == "win32":
             return
-        import fcntl
-
         with _lock:
             for number in {*map(int, os.listdir(_DESCRIPTORS))} - _own:  # noqa: PTH208
-                with suppress(OSError):
-                    if stat.S_ISREG((status := os.fstat(number)).st_mode):
-                        handle = Handle(number, fcntl.fcntl(number, fcntl.F_GETFL), status)
-                        self.handles.setdefault(id_of(status), []).append(handle)
+                try:
+                    status = os.fstat(number)
+                except OSError:
+                    continue
+                if stat.S_ISREG(status.st_mode):
+                    self.handles.setdefault(id_of(status), []).append(Handle(number, status))
             for key in [it for it in _idle if not self._must_keep(it[0])]:
                 for number in _idle.pop(key):
                     _own.discard(number)

@@ -43,8 +43,8 @@ class Scope:
 
     def overlaps(self, other: Scope) -> bool:
         """Whether the two may have data in common."""
-        depth = min(len(self.path), len(other.path))
-        if self.place != other.place or self.path[:depth] != other.path[:depth]:
+        own, theirs = self.path, other.path
+        if self.place != other.place or own[: len(theirs)] != theirs[: len(own)]:
             return False
         if len({self.identity, other.identity} - {None}) > 1:
             return False
@@ -61,7 +61,12 @@ class Scope:
 
 def overlap(some: Iterable[Scope], others: list[Scope]) -> bool:
     """Whether any two of these scopes overlap."""
-    return any(one.overlaps(other) for one in some for other in others)
+    # A generator would take most of the time of a block that meets hundreds of others.
+    for one in some:
+        for other in others:
+            if one.overlaps(other):
+                return True
+    return False
 
 
 def comparable(text: str) -> str:

@@ -202,9 +202,9 @@ class Storage:
 
     def records(self, *, except_names: Iterable[str] = ()) -> dict[str, Record]:
         """Return the open blocks by slot."""
-        skipped = {*map(slot_of, except_names)}
-        slots = [it.removesuffix(".open") for it in names_in(self.log, ".open")]
-        return {it: record for it in slots if it not in skipped and (record := self.record(it))}
+        slots = {it.removesuffix(".open") for it in names_in(self.log, ".open")}
+        slots.difference_update(map(slot_of, except_names))
+        return {it: record for it in slots if (record := self.record(it))}
 
     def record(self, slot: str) -> Record | None:
         """Return the open block of a name."""
