@@ -2,6 +2,7 @@
 
 import random
 import sys
+from contextvars import Context
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,6 +10,8 @@ import pytest
 
 import forked
 import suite
+from unanimity import TransactionAborted
+from unanimity._coordination.protection import gate
 from unanimity._coordination.protection.entries import Entries
 from unanimity._coordination.protection.scopes import Outline, Scope
 from unanimity._coordination.protection.storage import Storage
@@ -35,19 +38,46 @@ def test_a_reader_sees_random_notices_until_they_are_removed():
     writer, reader, expected = Entries(storage), Entries(storage), {}
     for number in range(200):
         if expected and chance.random() < 0.45:
-            writer.retract(id := chance.choice([*expected]))
+            writer.board.remove(id := chance.choice([*expected]))
             del expected[id]
         else:
             key = "secret" + "".join(chance.choices('a"\\\0\xe9\ud800', k=3 ** chance.randrange(8)))
-            expected[writer.announce(outlines, str(number), [("notes", key)])] = str(number), [key]
+            expected[writer.board.add(outlines, str(number), [("notes", key)])] = str(number), [key]
         found = reader.read(with_requests=True)
         assert {it.id: (it.name, it.scopes[0].where["prefix"]) for it in found} == expected
     for id in expected:
-        writer.retract(id)
+        writer.board.remove(id)
     [board] = storage.log.iterdir()
     assert b"secret" not in board.read_bytes()
     writer.close()
     assert not board.exists()
+
+
+def test_requests_look_for_blocks_only_after_one_has_begun(monkeypatch):
+    def write():
+        with service.transaction(timeout_seconds=100 if is_free else 0.05) as tx:
+            tx.add("files", "put", key="a/1", value="")
+
+    def counting(storage):
+        searches.append(None)
+        return has_blocks(storage)
+
+    searches, has_blocks = [], Storage.has_blocks
+    monkeypatch.setattr(Storage, "has_blocks", counting)
+    monkeypatch.setattr(gate, "_QUIET_SECONDS", 1000)
+    with (
+        CoordinationService({"files": FileStore("files")}) as service,
+        CoordinationService({"files": (files := FileStore("files"))}) as other,
+    ):
+        for _ in range(2):
+            is_free = False
+            with other.protect("block", files.part("a")), pytest.raises(TransactionAborted):
+                Context().run(write)
+            is_free = True
+            searches.clear()
+            for _ in range(5):
+                write()
+            assert len(searches) == 1
 
 
 def test_the_board_of_a_dead_process_holds_up_no_block_and_is_removed():

@@ -12,13 +12,12 @@ import time
 from _thread import RLock
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from json.encoder import encode_basestring_ascii as quoted
 from pathlib import Path
 from typing import Any
 
 from ..._base.ids import mint
-from .board import Board, notices_in
-from .scopes import Outline, Scope, Target, scopes_of_targets
+from .board import Board, clear_flags, notices_in
+from .scopes import Outline, Scope, scopes_of_targets
 from .storage import Claim, Storage, files_in, names_in, opened_like_folder
 
 WAITING, ACTIVE, CLOSING = "waiting", "active", "closing"
@@ -50,8 +49,7 @@ class Entries:
     def __init__(self, storage: Storage) -> None:
         """Create nothing yet."""
         self._storage = storage
-        self._board = Board(storage)
-        self._announced: dict[str, str] = {}
+        self.board = Board(storage)
         # Unlike that of `threading`, gevent does not replace it.
         self._lock = RLock()
         self._published: dict[str, Entry] = {}
@@ -80,6 +78,8 @@ class Entries:
             with opened_like_folder(draft := path.with_suffix(".new"), "wb") as file:
                 file.write(json.dumps(entry, default=vars).encode())
             draft.replace(path)
+        if entry.is_block and state != WAITING:
+            clear_flags(self._storage)
 
     def withdraw(self, entry: Entry) -> None:
         """Remove an entry, if it is published. Works in any thread."""
@@ -90,31 +90,17 @@ class Entries:
                 claim, self._claim = self._claim, None
                 claim.release()
 
-    def announce(self, outlines: dict[str, Outline], name: str, targets: list[Target]) -> str:
-        """Add the active entry of a request cheaply, and return its id."""
-        # Quoting the strings is several times faster than `json.dumps` of the whole notice.
-        notice = quoted(name)
-        for store, it in targets:
-            notice += f",[{quoted(store)},{quoted(it) if type(it) is str else json.dumps(it)}]"
-        self._announced[id := self._board.add(outlines, f"[{notice}]")] = name
-        return id
-
-    def retract(self, id: str) -> None:
-        """Remove an entry that was announced."""
-        del self._announced[id]
-        self._board.remove(id)
-
     def close(self) -> None:
         """Remove the entries of requests, when none is running any more."""
-        self._board.close()
+        self.board.close()
         for entry in (it for it in self.own() if not it.is_block):
             self.withdraw(entry)
 
     def own(self) -> list[Entry]:
-        """Return the entries of this service. The announced ones lack their scopes."""
-        announced = [Entry(id, it, False, [], state=ACTIVE) for id, it in self._announced.items()]
+        """Return the entries of this service. Those on the board lack their scopes."""
+        shown = [Entry(id, it, False, [], state=ACTIVE) for id, it in self.board.names().items()]
         with self._lock:
-            return [*self._published.values(), *announced]
+            return [*self._published.values(), *shown]
 
     def read(self, *, with_requests: bool) -> list[Entry]:
         """Return the entries of live services, and remove the others."""

@@ -80,6 +80,8 @@ _COURTESY_SECONDS = 2
 _RECORD_SECONDS = 0.1
 _LOOKUP_SECONDS_MAX = 5
 _OPEN_MAX = 100_000
+# The blocks of 0.3.0 clear no flag, so requests look for them at this interval.
+_QUIET_SECONDS = 0.1
 # See `UNDOABLE_KEY` in `model/notes.rs`.
 _UNDOABLE_KEY = "unanimity.undoable"
 _SAGAS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY)
@@ -94,11 +96,11 @@ class Passage(Member):
     is_undoable = False
     """Whether a restore may free its id. Every origin must then submit it with `_UNDOABLE_KEY`."""
 
-    def __init__(self, gate: Gate, id: str, request_id: str, withdraw: Callable[[], None]) -> None:
-        """Take over the entry with this id."""
+    def __init__(self, gate: Gate, id: str, request_id: str, remove: Callable[[str], None]) -> None:
+        """Take over the entry with this id, and the function that removes it."""
         # Every request pays for this, and the other fields of a member concern only blocks.
         self.id, self.journal, self.parents, self.is_open = id, gate.storage.journal, [], False
-        self._gate, self._request_id, self._withdraw = gate, request_id, withdraw
+        self._gate, self._request_id, self._remove = gate, request_id, remove
 
     def __enter__(self) -> None:
         if self._gate.calls_python:
@@ -110,7 +112,7 @@ class Passage(Member):
         if isinstance(error[1], asyncio.CancelledError):
             run_later(self._withdraw_at_end(self._gate.service))
         else:
-            self._withdraw()
+            self._remove(self.id)
 
     async def _withdraw_at_end(self, service: ServiceCore) -> None:
         """A request continues if its caller is cancelled."""
@@ -123,14 +125,14 @@ class Passage(Member):
                 return
             except InvalidRequest:
                 # It has ended without a record.
-                return self._withdraw()
+                return self._remove(self.id)
             except UnanimityError as error:
                 if not has_failed:
                     _LOG.warning("blocks wait until %s can be read: %s", self._request_id, error)
                 has_failed = True
                 await backoff.sleep()
             else:
-                return self._withdraw()
+                return self._remove(self.id)
 
 
 class Turn:
@@ -351,7 +353,9 @@ class Gate:
         self._service = ref(service)
         self._stores = {name: it for name, it in service.stores.items() if kind_of(_unwrapped(it))}
         self._copies = str(storage.copies)
-        self._is_used = False
+        self._board = self.entries.board
+        self._is_used = self._has_marks = False
+        self._quiet_until: float = 0
         self._scopes: dict[str, tuple[str, list[Scope]]] = {}
 
     @property
@@ -412,33 +416,46 @@ class Gate:
             return _FREE
         if (entry := self._announce(id, targets)) is None:
             return None
-        return Passage(self, entry, id, partial(self.entries.retract, entry))
+        return Passage(self, entry, id, self._board.remove)
 
     def _announce(self, id: str, targets: list[Target]) -> str | None:
-        """Return the id of a new entry, unless a present or past block concerns the request."""
+        """Return the id of a new notice, unless a present or past block concerns the request."""
+        board = self._board
         try:
-            entry = self.entries.announce(self._outlines, id, targets)
+            notice = board.add(self._outlines, id, targets)
         except OSError:
             return None
+        is_quiet = board.is_quiet() and monotonic() < self._quiet_until
+        if is_quiet and not (self._has_marks and self.storage.is_marked(id)):
+            return notice
         is_clear = False
         try:
-            is_clear = not (self.is_used() and self._is_concerned(id, targets))
+            is_clear = not self._is_concerned(id, targets)
         finally:
             if not is_clear:
-                self.entries.retract(entry)
-        return entry if is_clear else None
+                board.remove(notice)
+        return notice if is_clear else None
 
     def _is_concerned(self, id: str, targets: list[Target]) -> bool:
+        """Look for blocks and for what they have left. Without any, later requests need not."""
+        # The flag is set first, so that a block either clears it, or is found.
+        self._quiet_until = 0
+        self._board.set_quiet(True)
         # A block's entry precedes its record, which ends after its marks and folders are written.
-        if self.storage.has_blocks():
+        if has_blocks := self.is_used() and self.storage.has_blocks():
             blocks = self.entries.read(with_requests=False)
             records = self.storage.records(except_names=running_names(blocks))
             near = [it.scopes for it in blocks] + [self.scopes_of(*it) for it in records.items()]
             own = scopes_of_targets(self._outlines, targets)
             if any(overlap(it, own) for it in near):
                 return True
-        stores = {store for store, _ in targets}
-        return self.storage.is_marked(id) or any(self._must_reopen(it, False) for it in stores)
+        used = {store for store, _ in targets}
+        stores = () if not self._is_used else used if has_blocks else self._outlines
+        stale = {it for it in stores if self._must_reopen(it, False)}
+        if not (has_blocks or stale):
+            self._has_marks = self._is_used and self.storage.has_marks()
+            self._quiet_until = monotonic() + _QUIET_SECONDS
+        return not used.isdisjoint(stale) or (self._is_used and self.storage.is_marked(id))
 
     async def _pass(
         self,
@@ -484,7 +501,7 @@ class Gate:
         if outline is None or (outline.kind == "rows" and key is not None):
             return lambda: None
         if (entry := self._announce(id, [(store, key)])) is not None:
-            remove = partial(self.entries.retract, entry)
+            remove = partial(self._board.remove, entry)
         else:
             writes = self._writes_of([{"store": store, "key": key}])
             turn = await self._pass(id, writes, seconds, may_repeat=False)
@@ -546,7 +563,7 @@ class Gate:
 
     def _passage_after(self, turn: Turn) -> Passage:
         entry = turn.entry
-        passage = Passage(self, entry.id, entry.name, partial(self.entries.withdraw, entry))
+        passage = Passage(self, entry.id, entry.name, lambda _: self.entries.withdraw(entry))
         passage.parents, passage.is_undoable = entry.parents, bool(turn.blocks)
         return passage
 

@@ -234,7 +234,7 @@ def is_long_wait(waited: float, left: float | None) -> bool:
 
 def is_in_block() -> bool:
     """Whether the current context is in an open block."""
-    return any(it.is_open for it in _around.get())
+    return bool(_open) and any(it.is_open for it in _around.get())
 
 
 def generated_id(id: str) -> str:

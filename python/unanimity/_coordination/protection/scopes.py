@@ -212,15 +212,17 @@ def outlines_of(stores: Mapping[str, Any]) -> dict[str, Outline]:
     return outlines
 
 
-def _changes_in(operations: object) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each operation and compensation with its store. The engine rejects malformed ones."""
+def _changes_in(operations: object) -> list[tuple[str, dict[str, Any]]]:
+    """List each operation and compensation with its store. The engine rejects malformed ones."""
+    changes = []
     for operation in operations if isinstance(operations, (list, tuple)) else ():
         if not isinstance(operation, dict) or not isinstance(name := operation.get("store"), str):
             continue
         if operation.get("type") not in ("check", "note"):
-            yield str(name), operation
+            changes.append((name, operation))
             if isinstance(compensation := operation.get("compensation"), dict):
-                yield str(name), compensation
+                changes.append((name, compensation))
+    return changes
 
 
 def writes_of(outlines: Mapping[str, Outline], operations: object) -> list[Write]:

@@ -307,6 +307,10 @@ class Storage:
         """Whether `undone_mark` would find a mark."""
         return os.access(f"{self.copies}/{_mark_name(id)}", os.F_OK)
 
+    def has_marks(self) -> bool:
+        """Whether any id has a mark."""
+        return bool(names_in(self.copies, ".undone"))
+
     def mark_undone(self, slot: str, id: str, began_at: str) -> None:
         """Durably mark the coordination that began at this time as undone."""
         _write(self._mark_of(id), slot, [began_at.encode()])
