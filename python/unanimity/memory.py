@@ -128,13 +128,15 @@ class Memory(AsyncResource):
         columns: The columns of your own table that hold the "text", the "metadata" (JSON) and the
             "subject".
         embed: Your model's embedding function, async or sync. It takes a list of strings and
-            returns an embedding for each. With it, you can pass facts and queries as plain text.
+            returns an embedding for each. A LangChain `Embeddings` object works too. With `embed`,
+            you can pass facts and queries as plain text.
         history: Whether to keep every version of each fact, and what is needed to revert changes.
         expiry: The metadata key, such as "expires_at", that holds the time at which a fact expires.
         graph: Enables entities, relations and sources. True keeps them in the rows store. A
             `FalkorStore` or a `LadybugStore` also gets the entities and relations.
         embedding_model: The name of your embedding model. It is recorded, so that embeddings of
-            another model are rejected. Defaults to the name of a LangChain model in `embed`.
+            another model are rejected. If `embed` is a LangChain `Embeddings` object, the default
+            is its `model` or `model_name` attribute.
 
     Examples:
         >>> from unanimity.memory import Memory

@@ -853,9 +853,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def reset_fencing_tokens(self, *, timeout_seconds: float = 30) -> list[str]:
         """Make the stores accept the tokens of a lock manager that is new, empty or restored.
 
-        First stop the processes that still use the previous manager. Each store is locked briefly,
-        which waits up to `timeout_seconds` for its transactions. Returns the names of the stores.
-        A custom store that checks tokens itself must reset its own.
+        First stop the processes that still use the previous manager. This call briefly locks each
+        store in turn, so it has to wait for the transactions that are using that store. If they
+        have not finished after `timeout_seconds`, it raises `LockTimeout`.
+
+        Returns the names of the stores that it has reset. If a custom store checks tokens itself,
+        you must reset the tokens that it has saved.
 
         Examples:
             >>> service = CoordinationService({"notes": FileStore("notes")})

@@ -326,9 +326,8 @@ def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
 
     A service uses the wrapped stores from the time it starts; after the block, they no longer
     inject faults. For a mapping or a single store, pass `inject.stores` or `inject.store` to your
-    service. The wrapper of a store that is implemented in Rust does not support steps, so a saga
-    cannot use it. Stores with `last_resource=True` are not wrapped. After an injected crash,
-    recover with a service whose stores are also wrapped.
+    service. Stores with `last_resource=True` are not wrapped, so you cannot inject faults into
+    them. After an injected crash, recover with a service whose stores are also wrapped.
 
     Examples:
         >>> from unanimity.testing import faults

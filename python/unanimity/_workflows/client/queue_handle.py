@@ -51,14 +51,18 @@ class QueueHandle:
             raise InvalidRequest(str(error)) from None
 
     async def describe(self) -> QueueSummary:
-        """Return the load, the limits that apply, and the last 20 changes."""
+        """Return how much work is waiting and running in the queue, and the queue's current limits.
+
+        The result's `changes` lists the last 20 times that an operator has paused or resumed the
+        queue, overridden its limits, or cleared an override.
+        """
         records = await self._workflows.internals.run_records(queue_id(self.name))
         if records is None:
             await self._check_declared()
         return queue_of(self.name, await asyncio.to_thread(queue_in, records or "[[], []]"))
 
     async def pause(self, reason: str = "", *, by: str | None = None) -> None:
-        """Start no further run or attempt. Those that have started continue."""
+        """Stop the queue from starting runs and step attempts. Those that have started continue."""
         await self._change("pause", reason, by)
 
     async def resume(self, reason: str = "", *, by: str | None = None) -> None:
