@@ -16,6 +16,7 @@ use super::path::{INSTANCE_DIGITS, container_name, presence_name};
 use super::queue::{Queue, QueueEntry};
 use super::session::Session;
 use super::shared::SharedManager;
+use crate::locks::client::Wire;
 
 /// A session is silent after a third of its timeout, within these limits: at least four heartbeats.
 const SILENCE_MS_MIN: u64 = 1_000;
