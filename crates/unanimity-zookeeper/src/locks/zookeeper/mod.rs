@@ -20,6 +20,7 @@ mod containers;
 mod detector;
 mod grant;
 mod lock_node;
+mod no_delay;
 mod node_data;
 mod options;
 mod orphans;

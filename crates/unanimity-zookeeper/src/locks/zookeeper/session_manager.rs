@@ -29,6 +29,7 @@ use crate::model::lock::LockError;
 use crate::protocol::retry::{Backoff, Delays};
 
 use super::containers;
+use super::no_delay;
 use super::options::{self, Server};
 use super::presence;
 use super::session::{ErrorKind, Session, describe};
@@ -40,6 +41,7 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(50), Duration::f
 /// How long a server has to respond before the driver tries another one, or retries the same one (a
 /// server that has just started may forget new clients). Shorter sessions use a lower limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+const DEFAULT_PORT: u16 = 2181;
 const NO_RESPONSE: &str = "the server did not respond in time";
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// After an audit, the next one is delayed by this multiple of its duration.
@@ -230,6 +232,7 @@ impl SessionManager {
         let connecting = connector.connect(&hosts);
         let client = timeout(connect_timeout.saturating_mul(servers), connecting).await;
         let client = client.map_err(|_| Error::NoHosts)??;
+        self.set_no_delay();
         let sent = Instant::now();
         ping(&client).await?;
         // Probe for the newest request type that we need, which was added in ZooKeeper 3.6.
@@ -238,6 +241,19 @@ impl SessionManager {
         }
         let number = SESSION_NUMBERS.fetch_add(1, Ordering::Relaxed);
         Ok(Session::new(client, number, sent))
+    }
+
+    /// Called for each new connection of the driver.
+    fn set_no_delay(&self) {
+        let port_of = |host: &str| {
+            let port = host.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+            port.unwrap_or(DEFAULT_PORT)
+        };
+        let ports: Vec<u16> = match self.tunnel.get() {
+            Some(tunnel) => vec![tunnel.address.port()],
+            None => self.server.hosts.split(',').map(port_of).collect(),
+        };
+        no_delay::set_for(&ports);
     }
 
     fn start_session(self: Arc<Self>, session: Session) {
@@ -318,7 +334,11 @@ async fn watch_session(manager: &Weak<SessionManager>, session: &Session) {
                 state if state.is_terminated() => break format!("the session ended: {state:?}"),
                 SessionState::Disconnected => suspend(manager, session, "the connection was lost"),
                 // An acknowledged heartbeat resumes the session.
-                _ => {}
+                _ => {
+                    if let Some(manager) = manager.upgrade() {
+                        manager.set_no_delay();
+                    }
+                }
             },
             () = session.woken(), if is_suspended => {
                 let is_connected = states.peek_state() == SessionState::SyncConnected;
