@@ -59,13 +59,17 @@ async def in_task(service, key):
     await asyncio.gather(commit(service, key))
 
 
+async def in_thread(service, key):
+    await asyncio.to_thread(write, service.blocking, key)
+
+
 async def serve(service, jobs, work=commit):
     while True:
         await work(service, await jobs.get())
         jobs.task_done()
 
 
-@pytest.mark.parametrize("work", [commit, in_block, in_task])
+@pytest.mark.parametrize("work", [commit, in_block, in_task, in_thread])
 async def test_a_block_is_parked_if_a_task_that_outlives_it_has_committed(work, impatient):
     jobs = asyncio.Queue()
     async with CoordinationService({"files": FileStore("files")}) as service:

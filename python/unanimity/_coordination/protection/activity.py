@@ -110,10 +110,16 @@ def is_idle(task: object) -> bool:
     return False
 
 
-def awaiting_futures() -> dict[object, Context]:
-    """Return the current task and all that its end would wake in turn, with their contexts."""
+def work_of_caller() -> set[object]:
+    """Return the future of the function that the calling thread is running for a pool, if any."""
+    frame = sys._current_frames().get(calling_thread())
+    return _Activity(None, frame).work
+
+
+def awaiting_futures(*ends: object) -> dict[object, Context]:
+    """Return these tasks or futures and all that their end would wake, with their contexts."""
     found: dict[object, Context] = {}
-    reached: list[tuple[object, Context]] = [(asyncio.current_task(), copy_context())]
+    reached = [(it, copy_context()) for it in ends]
     while reached:
         future, context = reached.pop()
         if asyncio.isfuture(future) and future not in found:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -22,7 +21,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from ..._runtime.attempt import CURRENT
 from ..._runtime.loop_thread import is_loop_running_here, waiting_thread
 from ..._runtime.thread_hooks import watch_starts
-from .activity import Threads, awaiting_futures, calling_thread, is_idle
+from .activity import Threads, awaiting_futures, calling_thread, is_idle, work_of_caller
 
 # After this long, work passes its starter, which may be polling for it.
 _WAIT_SECONDS_MIN = 10
@@ -57,8 +56,8 @@ class Member:
         self.parents: list[str] = []
         self.is_open = False
         """Whether it is a block that has been entered, and has neither succeeded nor failed."""
-        self.threads: dict[Future[Any], Any] = {}
-        """The functions that its tasks have awaited in an executor."""
+        self.threads: dict[Any, Any] = {}
+        """The futures of the functions that its tasks await in an executor, and their waiters."""
         self.tasks: WeakSet[object] = WeakSet()
         """The tasks that run its body."""
         self.generated_ids: set[str] = set()
@@ -112,9 +111,13 @@ class Member:
         attempt = CURRENT.get()
         # The task of a step goes on to other calls.
         is_step = attempt is not None and attempt is not self._attempt and not attempt.is_over
-        if waiting_thread() is None and is_loop_running_here() and not is_step:
-            inside = (it for it, at in awaiting_futures().items() if self in at.get(_around, ()))
-            workers += (it for it in inside if isinstance(it, asyncio.Task))
+        if not is_step:
+            ends = [*map(self.threads.get, work_of_caller())] if self.threads else []
+            if waiting_thread() is None and is_loop_running_here():
+                ends.append(asyncio.current_task())
+            for task, context in awaiting_futures(*ends).items():
+                if isinstance(task, asyncio.Task) and self in context.get(_around, ()):
+                    workers.append(task)
         for worker in workers:
             self._work.setdefault(worker, set()).add(id)
 
@@ -161,7 +164,8 @@ class Holder(Member):
 
     def awaits_caller(self, waited: float, left: float | None) -> bool:
         """Whether it seems to await the current block, given that one's spent and left time."""
-        if current_caller() in self.callers or not self.callers.isdisjoint(awaiting_futures()):
+        awaiting = awaiting_futures(asyncio.current_task())
+        if current_caller() in self.callers or not self.callers.isdisjoint(awaiting):
             return True
         waits = [
             Threads().waits_of(it) if isinstance(it, int) else (False, is_idle(it))
