@@ -466,7 +466,9 @@ class TransactionInDoubt(TransactionError):
 
 
 class DraftOutdated(UnanimityError):
-    """A draft was not applied, because the (store, key) pairs in `keys` have changed.
+    """A draft was not applied, because data that it relies on has changed.
+
+    `keys` lists that data as (store, key) pairs.
 
     Examples:
         >>> DraftOutdated().code

@@ -37,7 +37,8 @@ class CoordinationType(Enum):
         EVENT_SOURCING: The operations are appended to streams as events, which the stores then
             apply in order.
         EVENTUAL_CONSISTENCY: The request is recorded, and each operation is retried until its store
-            has applied it, or it is parked for an operator. Nothing is undone.
+            has applied it. An operation that cannot be applied waits for an operator. Nothing is
+            undone.
 
     Examples:
         >>> [kind.name for kind in CoordinationType]
@@ -63,8 +64,8 @@ class TransactionState(Enum):
         COMMITTED: All stores have applied their changes.
         ABORTING: The decision is to abort, and some changes are not rolled back or compensated yet.
         ABORTED: All changes were rolled back or compensated.
-        FAILED: The request was rejected, or the coordination needs an operator. The result's
-            `outcome` tells these cases apart.
+        FAILED: Either the request was rejected, or the coordination needs an operator. The result's
+            `outcome` is `REFUSED` in the first case, and `HEURISTIC` in the second.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -112,6 +113,13 @@ class LockType(Enum):
 
 class Outcome(Enum):
     """The outcome of a coordination, summarized in one word.
+
+    Attributes:
+        COMMITTED: The coordination has committed.
+        ABORTED: The coordination was aborted. Its changes are undone, or are being undone.
+        UNKNOWN: The coordination is still running, or its decision is not known yet.
+        HEURISTIC: A store has contradicted the decision, so the coordination needs an operator.
+        REFUSED: The request was rejected.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -225,9 +233,9 @@ class CoordinationRequest:
 class CoordinationResult(Viewed):
     """The result of a coordination, or its current state if it is still running.
 
-    A result is truthy only if `success` is true. The exception is a result from
-    `get_coordination_status`, which is always truthy, so that `if status:` tests whether the id is
-    known.
+    `if result:` normally tests `success`. A result from `get_coordination_status`, however, is
+    always truthy. That method returns None for an unknown id, so `if status:` tests whether the id
+    is known.
 
     Attributes:
         coordination_id: The id of the request.
@@ -239,7 +247,8 @@ class CoordinationResult(Viewed):
         execution_duration_ms: How long the coordination took, in milliseconds.
         participating_stores: The names of the request's stores.
         operations_completed: The number of operations that are certain to take effect.
-        operations_failed: The number of operations that had no effect, or contradict the decision.
+        operations_failed: The number of operations that had no effect, or whose store did the
+            opposite of the decision to commit or abort.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -260,10 +269,15 @@ class CoordinationResult(Viewed):
     operations_completed: int
     operations_failed: int
     code: str | None = None
-    """A stable error code, or None on plain success. "request." codes mean that it never began."""
+    """A stable error code, or None if the coordination succeeded without a problem.
+
+    If the code starts with "request.", the request was rejected before it began.
+    """
     results: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
-    """The output of statements with RETURNING in a two-phase commit, by operation id. Each value is
-    a dict with "rows_affected" and "rows". Only the call that ran the statements receives this.
+    """The output of statements with RETURNING in a two-phase commit, by operation id.
+
+    Each value is a dict with "rows_affected" and "rows". Only the call that ran the statements
+    receives this output; a repeated request does not.
     """
 
     # The engine sets this flag if the result is from an earlier request with the same id.

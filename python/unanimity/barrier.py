@@ -94,7 +94,10 @@ class First:
 
     @property
     def result(self) -> Any:
-        """The result of the first execution, or None if unset. Accepts any value a request can."""
+        """The result of the first execution, or None if it was not set.
+
+        You can assign any value that is allowed in a request.
+        """
         return None if self._json is None else _value_of(self._json)
 
     @result.setter
@@ -281,8 +284,8 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
         request: The `OperationRequest` that the store received.
         work: Pass "compensate" in the method that undoes the operation. The block's value is then
             falsy if the operation was never executed.
-        scope: Separates several barriers of one step, or services that share a database and use
-            the same ids.
+        scope: A name that keeps barriers apart. Pass different names if one step has several
+            barriers, or if several services share a database and use the same ids.
 
     Entering the block raises `AlreadyCompensated` if the operation arrives after its compensation,
     and `RuntimeError` if no transaction is open. Do not catch exceptions inside the transaction:

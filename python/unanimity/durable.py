@@ -180,27 +180,33 @@ def workflow(
     """Decorate an `async def` function as a workflow.
 
     Register it with a service through `workflows=[...]`, and start it with
-    `service.start_workflow`. Code outside steps runs again on every replay. It must have no side
-    effects, and may depend only on the arguments, the results of steps and the functions of this
-    module.
+    `service.start_workflow`.
+
+    To resume a run, for example after a crash, the service calls the function again from the start,
+    and gives it the recorded results of its steps. This is called a replay. Code outside steps
+    therefore runs many times, and must have no side effects. It may depend only on the workflow's
+    arguments, the results of its steps, and the functions of `unanimity.durable`.
 
     Args:
         function: The function to decorate.
         name: The name under which runs are recorded. Set it to keep the old name when you rename
             the function.
         queue: The queue in which each run waits for a slot.
-        key: The name of the parameter that identifies a tenant or a subject. Runs with the same
-            value for it have the same key.
-        debounce_seconds: Merges the starts of one key into one run, which begins when no start has
-            arrived for this long.
-        debounce_max_seconds: The longest time by which debouncing delays a run after the first
-            start.
-        replace: Whether a new start cancels the open run of its key.
-        join: Whether a new start joins the open run of its key. The new handle and its messages
-            then go to that run. If the function returns with an unread message on a topic that it
-            has waited for, it is called again.
-        timeout_seconds: A run that is still open this long after its start, or after its
-            `start_at`, is cancelled, and fails with `WorkflowTimedOut`.
+        key: The name of the parameter that identifies a tenant or a subject. A run's value for that
+            parameter is its key. Queues, debouncing, `replace` and `join` apply to each key
+            separately.
+        debounce_seconds: Delays each run by this long. If you start another run with the same key
+            meanwhile, only the newer run is executed, and the delay begins again.
+        debounce_max_seconds: Limits the total delay. A run begins at most this long after the first
+            start, even if further starts keep arriving.
+        replace: Whether starting a run cancels the unfinished run that has the same key.
+        join: Whether a new run joins the unfinished run that has the same key, instead of being
+            executed. The new run's handle then acts on that run, and its messages go there. If the
+            function returns without reading such a message, it is called again, provided that it
+            has called `receive` for that topic before.
+        timeout_seconds: If a run has not finished within this time, it is cancelled, and fails with
+            `WorkflowTimedOut`. The time counts from the run's start, or from its `start_at` if it
+            has one.
 
     Examples:
         >>> from unanimity import durable
@@ -270,18 +276,23 @@ def step(
 
     Once its result is recorded, the step is not called again. If it raises, it is retried up to
     `max_retries` times, with the delays of `backoff`, and then the workflow receives the error.
-    Errors in `permanent` are not retried. By default there are three retries, and outages of a
-    server do not count. A step can run again after a crash, so pass `idempotency_key()` to services
-    such as payments.
+    Errors in `permanent` are not retried. By default, a step is retried three times. An attempt
+    that fails because a server is unreachable or overloaded does not count toward that default.
+
+    If the process crashes before the result is recorded, the step runs again. Pass
+    `idempotency_key()` to external services, such as a payment provider, so that they can recognize
+    the repeated call.
 
     Args:
         function: The function to decorate.
-        compensation: Undoes the step if the workflow fails. It receives those arguments of the step
-            for which it has parameters, and `result`, which is None if the outcome is unknown.
+        compensation: Undoes the step if the workflow fails. It receives the step's arguments by
+            name, and needs parameters only for those that it uses. If it has a parameter named
+            `result`, that receives the step's result, or None if it is unknown whether the step
+            succeeded.
         pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
             succeeded.
-        read_only: Whether the step changes nothing, like a call to a model. Such a step may be
-            called with different arguments on replay.
+        read_only: Whether the step changes nothing, like a call to a model. If a replay calls such
+            a step with different arguments, it gets the recorded result anyway.
         max_retries: How often a failed step is retried.
         timeout_seconds: How long each attempt may take.
         permanent: The exception classes that are not retried.
@@ -289,11 +300,12 @@ def step(
             the function.
         backoff: The delays between attempts.
         queue: The queue in which each attempt waits for a slot.
-        key: The name of the parameter whose value is the step's key in its queue. Without it, the
-            step has the key of its run.
-        in_doubt: Further exception classes that a pivot may raise after it has taken effect,
-            usually `(Exception,)`. A pivot that fails with one of them waits for an operator.
-            `permanent` takes precedence.
+        key: The name of the parameter that identifies a tenant or a subject, for the queue's
+            `max_per_key`. By default, the step has the same key as its run.
+        in_doubt: For a pivot, the exception classes after which it is unknown whether the step took
+            effect, in addition to timeouts and lost connections. Usually `(Exception,)`. If such a
+            pivot has no retries left and no compensation, the run waits for an operator. An
+            exception that also matches `permanent` counts as permanent.
 
     Examples:
         >>> from unanimity import durable
@@ -347,9 +359,11 @@ def call(
 ) -> Coroutine[Any, Any, Any]:
     """Call a function without arguments as a step, and record `name` and the result.
 
-    The function may be a closure over values that cannot be recorded. It has no compensation. The
-    options are those of `step`. A rerun recognizes the call by a digest of the strings, bytes,
-    integers and UUIDs that are bound to the function.
+    Use this if a step needs values that the journal cannot store: the function can take them from
+    its enclosing scope. The call cannot have a compensation. The options are those of `step`.
+
+    The journal also records a digest of the strings, bytes, integers and UUIDs that the function
+    takes from its scope. `WorkflowRun.rerun` uses the digest to recognize the call.
 
     Examples:
         >>> from unanimity import durable
@@ -390,8 +404,9 @@ def map(
 ) -> Any:
     """Call a step or a child workflow for each item, and return the results in the items' order.
 
-    At most `window` calls are open at a time. The first error cancels the open calls, and is raised
-    when they have been compensated. With `return_exceptions`, errors are returned as results.
+    At most `window` calls run at a time. If a call fails, the unfinished calls are cancelled and
+    compensated, and then its error is raised. With `return_exceptions=True`, all items are
+    processed, and errors are returned in place of results.
 
     Examples:
         >>> from unanimity import durable
@@ -438,8 +453,10 @@ def start_child(
 def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]:
     """Refer to a workflow by its name, to start, schedule or call it without importing its code.
 
-    The worker checks the arguments, and applies the options of the workflow's decorator. `queue`
-    lets the run take its place in that queue at once, instead of when a worker first sees it.
+    The process that executes the workflow, the worker, checks the arguments and applies the options
+    of the workflow's decorator. If the workflow has a queue, the run normally enters it only when a
+    worker first reads the run. Pass the queue's name as `queue` to have the run take its place at
+    once.
 
     Examples:
         >>> from unanimity import durable
@@ -502,8 +519,8 @@ def _in_run(name: str, function: Callable[..., Any], *arguments: Any) -> Awaitab
 def publish(stream: str, value: Any) -> Awaitable[None]:
     """Append a value to a stream of the current run, from the workflow or from one of its steps.
 
-    Any process can read it with `WorkflowRun.follow` or `latest` once it is on disk. The caller
-    does not wait for that. In a synchronous function, omit the `await`.
+    This call does not wait until the value is on disk. Once it is, any process can read it with
+    `WorkflowRun.follow` or `WorkflowRun.latest`. In a synchronous function, omit the `await`.
 
     Args:
         stream: The name that readers pass to `follow` or `latest`.
@@ -547,13 +564,14 @@ def transaction(
 ) -> Any:
     """Change several stores atomically, as one step that takes effect exactly once.
 
-    As a decorator, with or without parentheses, it creates a step from a function whose first
-    parameter is the transaction. That function can also read, lock and enlist a connection.
+    Use it either as a block, `async with durable.transaction() as tx`, or as a decorator, with or
+    without parentheses. A decorated function receives the transaction as its first argument. Unlike
+    a block, it can also read data, lock keys and enlist a connection.
 
-    If the workflow fails, a second transaction compensates the first, also exactly once. In a
-    block, add its operations to `tx.compensation`. For a function, `compensation` receives the
-    transaction first, and then the same arguments as the compensation of a `step`. `pivot` and
-    `name` work as for a step.
+    You can define a second transaction that undoes the first if the workflow fails. It also takes
+    effect exactly once. In a block, add its operations to `tx.compensation`. With the decorator,
+    pass a function as `compensation`. That function receives the transaction first, and then the
+    same arguments as the compensation of a `step`. `pivot` and `name` work as for a step.
 
     Args:
         function: The function to decorate. Omit it in `async with durable.transaction() as tx`.
@@ -663,9 +681,9 @@ def receive(
 ) -> Awaitable[Any]:
     """Wait for a message that was sent to this run with `service.send`, and return its value.
 
-    Messages that arrived earlier are buffered. With `kind`, such as a dataclass, the value is
-    converted to that type, and a message that does not match is skipped with a warning. Raises
-    `TimeoutError` after `timeout_seconds`.
+    If a message has arrived before this call, the call returns it at once. With `kind`, such as a
+    dataclass, the value is converted to that type, and a message that does not match is skipped
+    with a warning. Raises `TimeoutError` after `timeout_seconds`.
 
     Args:
         topic: The name that the sender passes to `service.send`.
@@ -691,7 +709,10 @@ def receive(
 
 
 def now() -> datetime:
-    """Return the time of the latest event that the workflow has received, in UTC.
+    """Return the workflow's current time in UTC, which is the same in every replay.
+
+    This clock advances only when the workflow receives something, such as a step's result, a
+    message or the end of a sleep.
 
     Examples:
         >>> from unanimity import durable
@@ -760,7 +781,9 @@ def uuid4() -> UUID:
 def patched(name: str) -> bool:
     """Whether the code change called `name` applies to this run.
 
-    It is False for runs that passed this point before the change, and must follow the old code.
+    To change a workflow while runs are open, put the new code inside `if durable.patched(name):`.
+    The result is False for a run that had already passed this point with the old code, so that run
+    keeps following the old code. For all other runs, it is True.
 
     Examples:
         >>> from unanimity import durable
@@ -781,7 +804,10 @@ def patched(name: str) -> bool:
 
 
 def idempotency_key() -> str:
-    """Return the current step's key, which is the same for all attempts and for its compensation.
+    """Return a string that identifies the current call of a step.
+
+    It is the same in every attempt, and in the step's compensation. Pass it to an external service,
+    so that the service can recognize a repeated call.
 
     Examples:
         >>> from unanimity import durable
@@ -824,9 +850,12 @@ def info() -> WorkflowInfo:
 def heartbeat(checkpoint: Any = ...) -> None:
     """Report that a step is making progress, which restarts its `timeout_seconds`. Do not await it.
 
-    It raises a `BaseException` if the attempt was cancelled, has timed out, or has outlasted the
-    drain time of its service. The next attempt finds the last recorded `checkpoint` in `info()`.
-    One is recorded at most every ten seconds, and when the attempt ends.
+    If the step should stop, this function raises a `BaseException`. That happens if the attempt was
+    cancelled or has timed out, or if the service is closing and `timeouts.drain_seconds` have
+    passed.
+
+    To save the step's progress, pass a `checkpoint`. The journal records the latest one at most
+    every ten seconds, and when the attempt ends. The next attempt finds it in `info().checkpoint`.
 
     Examples:
         >>> from unanimity import durable
@@ -868,3 +897,4 @@ class _Logger(logging.LoggerAdapter):  # type: ignore[type-arg]
 _log = named_logger("unanimity.durable")
 _log.addFilter(_SilentInReplays())
 logger = _Logger(_log, {})
+"""A logger for workflow code. It is silent during a replay, so messages are not repeated."""

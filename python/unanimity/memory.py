@@ -79,8 +79,9 @@ _FORGET_BATCH = 1000
 class Fact:
     """A stored fact. In search results, `similarity` measures how well it matches the query.
 
-    `score` is in the vector store's own metric, which may be a distance. In a keyword or hybrid
-    search, it is derived from the fact's ranks.
+    In a search by embedding, `score` is the value that the vector store reports. That may be a
+    distance, for which lower is better. In a keyword or hybrid search, `score` is computed from the
+    fact's positions in the rankings.
 
     Examples:
         >>> from unanimity.memory import Fact
@@ -99,7 +100,7 @@ class Fact:
     is_stale: bool = field(default=False, repr=False)
     """Whether a source has changed or was deleted since the fact was derived."""
     hops: int = field(default=0, repr=False)
-    """In search results, the distance in the graph from the facts that matched the query."""
+    """In search results, how many hops the fact is from those that matched the query itself."""
     similarity: float | None = field(default=None, repr=False, compare=False)
     """In a search with an embedding, the cosine similarity: from -1 to 1, and higher is better."""
 
@@ -115,28 +116,30 @@ class Memory(AsyncResource):
 
     Args:
         rows: The `SqliteStore` or `PostgresStore` that holds one row per fact.
-        vectors: The store for the embeddings. It can have a built-in vector search, like
-            `QdrantStore` or a `PostgresStore` with pgvector. In any other store, searches use numpy
-            to scan all embeddings. Pass the same store as for `rows` to keep both in one
-            database, and change them in one local transaction.
+        vectors: The store for the embeddings. If the store has its own vector search, like
+            `QdrantStore` or a `PostgresStore` with pgvector, the memory uses it. With any other
+            store, a search scans all embeddings with numpy. If you pass the same store as for
+            `rows`, the rows and the embeddings change in one database transaction.
         files: A store for the text of the facts, which is then kept in files instead of the rows.
         cache: A store that holds complete facts, to speed up `get`.
         journal: The journal of the service that the memory creates.
         service: An existing service to use instead. It must have the memory's stores.
-        keys: The location of the ids in your own tables or keys, such as `{"rows": "notes.id",
-            "files": "notes/{}.txt"}`.
-        columns: The columns of your own table that hold the "text", the "metadata" (JSON) and the
-            "subject".
+        keys: To use existing data, pass the column or key pattern that holds the facts' ids in each
+            store, such as `{"rows": "notes.id", "files": "notes/{}.txt"}`.
+        columns: If you use your own table, maps "text", "metadata" and "subject" to the names of
+            its columns. The metadata column holds JSON.
         embed: Your model's embedding function, async or sync. It takes a list of strings and
             returns an embedding for each. A LangChain `Embeddings` object works too. With `embed`,
             you can pass facts and queries as plain text.
-        history: Whether to keep every version of each fact, and what is needed to revert changes.
+        history: Whether to keep every version of each fact, and a log of changes for `revert`.
         expiry: The metadata key, such as "expires_at", that holds the time at which a fact expires.
-        graph: Enables entities, relations and sources. True keeps them in the rows store. A
-            `FalkorStore` or a `LadybugStore` also gets the entities and relations.
-        embedding_model: The name of your embedding model. It is recorded, so that embeddings of
-            another model are rejected. If `embed` is a LangChain `Embeddings` object, the default
-            is its `model` or `model_name` attribute.
+        graph: Lets each fact name its entities, the relations between them, and the sources that it
+            was derived from. With True, they are kept in the `rows` store. If you pass a
+            `FalkorStore` or a `LadybugStore`, the entities and relations are also written to that
+            store.
+        embedding_model: The name of your embedding model. The memory records the name, and then
+            rejects embeddings from a process that uses another model. If `embed` is a LangChain
+            `Embeddings` object, the default is its `model` or `model_name` attribute.
 
     Examples:
         >>> from unanimity.memory import Memory
@@ -246,11 +249,13 @@ class Memory(AsyncResource):
             metadata: Stored as JSON, so a date or a Decimal is read back as a str.
             subject: The person whom the fact is about or belongs to. `erase` finds facts by
                 subject.
-            since: The time at which the fact became true, for the history. Defaults to now. It
-                must not be before that of the fact's current version.
+            since: The time at which the fact became true, for the history. Defaults to now. If the
+                fact already has a version, this time must not be earlier than that version's
+                `since`.
             entities: The names of the entities that the fact is about. Requires `graph`.
             relations: The (source, name, target) relations that the fact states.
-            derived_from: The ids of facts and the sources of documents that the fact is based on.
+            derived_from: What the fact is based on: the ids of other facts, or the `source` of
+                documents that you stored with `put_document`.
             tx: A transaction of the memory's service. The fact is stored when it commits.
         """
         fact = self._editor.checked_fact(id, text, metadata, subject, since)
@@ -300,10 +305,13 @@ class Memory(AsyncResource):
     ) -> None:
         """Update a fact. Omitted arguments stay unchanged, but new text needs a new embedding.
 
-        `text`, `metadata` and `embedding` can each be a function, async or sync. It receives the
-        old text, the old metadata, or (for the embedding) the new text, and returns the new value.
-        Revisions of one fact are serialized, so no update is lost, and a function is called again
-        if the fact was changed concurrently. For the other arguments, see `remember`.
+        `text`, `metadata` and `embedding` can each be a function, async or sync. It returns the new
+        value. The function for `text` receives the old text, and the one for `metadata` the old
+        metadata. The function for `embedding` receives the new text.
+
+        Revisions of one fact take effect one at a time, so no update is lost. If another caller
+        changes the fact first, your functions are called again. For the other arguments, see
+        `remember`.
         """
         check_id(id)
         if not callable(text) and text is not None:
@@ -416,10 +424,11 @@ class Memory(AsyncResource):
     # ---- reading --------------------------------------------------------------------------------
 
     async def get(self, id: str, *, tx: Transaction | None = None) -> Fact | None:
-        """Return a fact, from the cache if there is one, or None if it does not exist.
+        """Return a fact, or None if it does not exist. Uses the memory's cache, if it has one.
 
         With `tx`, the result includes the transaction's changes, and the fact stays locked until
-        the transaction ends. A draft locks nothing, but is outdated if the fact changes.
+        the transaction ends. If `tx` belongs to a draft, the fact is not locked. Instead, the draft
+        can no longer be applied if the fact changes.
         """
         check_id(id)
         if (joined := await self._editor.join(tx)) is not None:
@@ -480,12 +489,14 @@ class Memory(AsyncResource):
                 Values are compared as complete JSON values: 1 equals 1.0 but not True or "1", and a
                 list matches only an equal list. None also matches facts that lack the key.
             subject: Restricts the results to one subject.
-            words: Keywords, of which a fact must contain at least one (without stemming). True uses
-                the words of the query text. If there is also an embedding, the two rankings are
-                merged.
+            words: Keywords to search for. A fact matches if it contains at least one of them,
+                without stemming. If you pass the query as text, True searches for the words of that
+                text. If there is also an embedding, the two rankings are merged.
             offset: The number of results to skip, for pagination.
-            hops: The number of times to append up to `limit` facts that share an entity with the
-                previous results. They are ranked and filtered like the first results.
+            hops: How far to follow shared entities. With 1, the results are followed by up to
+                `limit` more facts that share an entity with them. Each further hop adds the
+                neighbours of those facts. The added facts are ranked and filtered like the first
+                results.
         """
         limit = checked_limit(limit)
         check_subject(subject)
@@ -533,7 +544,7 @@ class Memory(AsyncResource):
             id: List only the changes to this fact, or to the document with this source.
             transaction: List only the change of the transaction with this id.
             limit: The maximum number of changes.
-            before: The id of the last change of the previous page.
+            before: To get the next page, pass the id of the last change that you have received.
         """
         for name, value in (("id", id), ("transaction", transaction), ("before", before)):
             if value is not None:
@@ -543,12 +554,20 @@ class Memory(AsyncResource):
 
     @noted_by(_note_call)
     async def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
-        """Undo a change in all stores, or raise `RevertConflict`. For `tx`, see `remember`."""
+        """Undo a change in all stores.
+
+        If one of its facts has changed again since, the call raises `RevertConflict`, and undoes
+        nothing. For `tx`, see `remember`.
+        """
         id = change.id if isinstance(change, MemoryChange) else checked_text(change, "change")
         await self._editor.revert(id, tx)
 
     async def prune_changes(self, *, before: datetime) -> int:
-        """Delete the records of older changes, with their forgotten facts, and count them."""
+        """Delete the records of the changes made before a time, and return how many there were.
+
+        Those changes can then no longer be reverted. The records hold the old text of facts, even
+        of forgotten ones, so this also deletes that text.
+        """
         log, time = log_of(self._stores), sortable_time(checked_time(before, "before"))
         await self.start()
         count, delete = await log.pruning(time)
@@ -568,15 +587,17 @@ class Memory(AsyncResource):
         embed: Callable[[str], Any | Awaitable[Any]] | None = None,
         changed_since: datetime | None = None,
     ) -> Comparison:
-        """Find facts that are missing or orphaned in a store. See `CoordinationService.compare`.
+        """Find facts that a store lacks, and entries in a store that belong to no fact.
 
-        The rows are the source of truth. With `repair=True`, entries without a row are deleted, and
-        missing cache entries are written. Missing embeddings are created too, if the memory has an
-        embedding function or you pass `embed`, a function from one string to its embedding.
+        This works like `CoordinationService.compare`, with the rows as the source of truth. With
+        `repair=True`, entries without a row are deleted, and missing cache entries are written.
+        Missing embeddings are created too, if the memory has an embedding function or you pass
+        `embed`, a function from one string to its embedding.
 
         With `changed_since`, a repair also recomputes the embeddings of all facts that any process
-        on this journal has changed since that time. Use this when you switch models, because a
-        process that still used the old model stored its embeddings elsewhere.
+        on this journal has changed since that time. Use this after you have switched to a new
+        model, with a new table or collection. While your processes still used the old model, they
+        wrote their embeddings only to the old table or collection.
         """
         from ._memory.comparison import MemoryComparison
 
@@ -592,9 +613,10 @@ class Memory(AsyncResource):
     ) -> Erasure:
         """Delete everything that belongs to a subject. See `CoordinationService.erase`.
 
-        Changes that are already in progress, in any process on this journal, are waited for and
-        then deleted too. The receipt's `left` reports data that cannot be attributed to a subject:
-        embeddings without a row, and LangGraph conversations without a subject.
+        If any process that uses this journal is changing the subject's facts, the call waits for
+        that change, and deletes its data too. The receipt's `left` reports data that cannot be
+        attributed to a subject: embeddings without a row, and LangGraph conversations without a
+        subject.
         """
         name: Any = str(subject) if isinstance(subject, UUID) or type(subject) is int else subject
         check_subject(name)

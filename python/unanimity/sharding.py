@@ -21,8 +21,9 @@ __all__ = ["shard_of", "shards_of"]
 def shard_of(coordination_id: str, names: Iterable[str]) -> str:
     """Return the name of the shard that an id belongs to.
 
-    After you change the names, the records of any moved ids are still in their old journal. Either
-    wait for those coordinations to finish first, or look in the old journal too.
+    If you add or remove a name, some ids then belong to another shard, but their records stay in
+    the old shard's journal. Either let their coordinations finish before you change the names, or
+    look for them in the old journal too.
 
     Args:
         coordination_id: The id, or the part of it that determines the shard, such as a customer id.
@@ -40,7 +41,10 @@ def shard_of(coordination_id: str, names: Iterable[str]) -> str:
 
 
 def shards_of(coordination_id: str, names: Iterable[str], count: int) -> list[str]:
-    """Return the `count` highest-weighted names in order, for example to place replicas.
+    """Return `count` shards for an id, for example to place replicas.
+
+    The first is the shard that `shard_of` returns. Each later one is the shard that the id would
+    belong to if the earlier ones were removed.
 
     Raises:
         ValueError: There are fewer than `count` names, or `count` is less than 1.

@@ -262,19 +262,19 @@ class ServiceReads:
         """Call a function that reads several stores, retrying until its view is consistent.
 
         The returned result never reflects a partially committed transaction. The function may be
-        called several times. It is also retried if it raises an exception that a partial commit
-        could have caused.
+        called several times. If it raises an exception while a transaction was committing, it is
+        called again too, because the partial commit could have caused the exception.
 
         Args:
-            function: Reads the stores in any way, including through its own driver.
+            function: An async function that reads the stores. It may use its own database driver.
             *arguments: Passed to `function`.
             keys: Maps each store to the keys that `function` reads, or to None for the entire
                 store. By default, a change to any key of any store causes a retry.
             timeout_seconds: How long to wait for conflicting commits.
 
         Raises:
-            LockTimeout: Conflicting commits were still being delivered after `timeout_seconds`. The
-                error names the transaction and the store.
+            LockTimeout: After `timeout_seconds`, a transaction that changes the data had still not
+                committed in all of its stores. The error names the transaction and the store.
 
         Examples:
             >>> stock, search = MemoryStore("stock"), MemoryStore("search")
@@ -297,9 +297,10 @@ class ServiceReads:
     def snapshots(self, *stores: Any, timeout_seconds: float = 30) -> Snapshots:
         """Open a consistent snapshot of several stores for an `async with` block.
 
-        `stores` are SQL stores or their names, and default to all stores of the service. Index the
-        block's value by store to query it. A report can keep reading for as long as it needs to
-        while other transactions write. Raises `LockTimeout` under the same conditions as `read`.
+        `stores` are SQL stores or their names, and default to all stores of the service. To query a
+        store's snapshot, index the block's value with the store's name, as in
+        `at["orders"].fetch(...)`. The block can keep reading for as long as it needs to, while
+        other transactions write. Raises `LockTimeout` under the same conditions as `read`.
 
         Examples:
             >>> orders, stock = SqliteStore("orders.db"), SqliteStore("stock.db")

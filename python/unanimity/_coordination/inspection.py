@@ -95,8 +95,9 @@ class ServiceInspection:
     async def locks(self, resource_id: str | None = None) -> LockTable:
         """List the lock holders and the waiting requests, for one resource or for all.
 
-        A shared lock manager includes the locks of other processes. Raises `InvalidRequest` if no
-        resource is given and a custom lock manager does not implement `list_locks()`.
+        If other processes use the same lock manager, their locks are listed too. Raises
+        `InvalidRequest` if no resource is given and a custom lock manager does not implement
+        `list_locks()`.
         """
         from .._backends.locks.views import LockTable
 
@@ -118,7 +119,7 @@ class ServiceInspection:
         return table
 
     async def locks_graph(self) -> WaitGraph:
-        """Return the wait-for graph of the locks. Its diagram highlights deadlocks.
+        """Return a graph of who is waiting for whose locks. Its diagram highlights deadlocks.
 
         Raises `InvalidRequest` if a custom lock manager does not implement `wait_for_graph()`.
         """
@@ -148,8 +149,9 @@ class ServiceInspection:
     ) -> Latency:
         """Return the p50, p90, p99 and maximum durations, by type and final state.
 
-        The figures cover the last `limit` finished coordinations of all processes, up to 10,000. A
-        duration is measured from the begin record to the end record.
+        The figures cover the last `limit` coordinations that have finished in any process. `limit`
+        can be at most 10,000. A duration is the time between a coordination's start and its end, as
+        recorded in the journal.
         """
         from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency
         from .._observe.history.records import CoordinationRecord, history_filter
@@ -162,7 +164,7 @@ class ServiceInspection:
         return Latency(await self._history_rows(chosen, CoordinationRecord.from_engine))
 
     async def overview(self) -> Overview:
-        """Return the number of coordinations in each state, and the most recent ones."""
+        """Count the coordinations in each state, and list the most recent coordinations."""
         from .._observe.history.overview import Overview
 
         status = await self._call_coordinator(Coordinator.journal_status)

@@ -18,8 +18,9 @@ _PARTS = ("store", "role", "operations")
 class StorePart:
     """The role of one store in a plan.
 
-    `role` is one of "last resource" (its commit is the decision), "prepared", "only reads",
-    "nothing to do", or "steps" for a coordination that has no prepare phase.
+    `role` is "prepared", "only reads", "nothing to do" or "last resource". The last resource
+    commits without preparing, and the transaction commits if it does. In a coordination that has no
+    prepare phase, such as a saga, the role is "steps".
 
     Examples:
         >>> request = CoordinationRequest(
@@ -43,9 +44,17 @@ class StorePart:
 class CoordinationPlan(Printed):
     """Describes how a request would be run.
 
-    `plan` is "read_only", "one_phase", "last_resource" or "two_phase". For a step-based
-    coordination, such as a saga, it is the coordination type. `locks` lists the locks that are
-    acquired up front, all or none, for example "exclusive payments/order-7".
+    For a two-phase commit, `plan` is one of:
+
+    - "read_only": no store is changed.
+    - "two_phase": the stores prepare their changes, and then commit them.
+    - "last_resource": the other stores prepare, and then one store, the last resource, commits
+      without preparing. The transaction commits if that store does.
+    - "one_phase": the last resource is the only store.
+
+    For a coordination that consists of steps, such as a saga, `plan` is the coordination type.
+    `locks` lists the locks that the request takes before it starts, such as "exclusive
+    payments/order-7". It gets either all of them or none.
 
     Examples:
         >>> request = CoordinationRequest(
@@ -80,7 +89,7 @@ class CoordinationPlan(Printed):
 
     @property
     def last_resource(self) -> str | None:
-        """The store whose commit would be the decision, or None if there is none."""
+        """The store that would commit without preparing, or None if there is none."""
         named = (part.store for part in self.stores if part.role == "last resource")
         return next(named, None)
 

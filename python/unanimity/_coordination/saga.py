@@ -71,8 +71,8 @@ class Saga(Drawn):
 
     The pivot is the point of no return: once it succeeds, nothing is compensated, and later steps
     are retried until they succeed. Any step that can run before the pivot needs a `compensation`,
-    which is an operation on the same store. Pass None if there is nothing to undo, or omit it if
-    the store can undo the step without one.
+    which is an operation on the same store. If there is nothing to undo, pass `compensation=None`.
+    If the store itself knows how to undo the step, omit the argument.
 
     Examples:
         >>> saga = Saga("trip-1")
@@ -198,8 +198,9 @@ class Saga(Drawn):
     def pivot(self, *arguments: Any, **options: Any) -> SagaStep:
         """Add the pivot, the saga's point of no return. It needs no compensation.
 
-        The arguments are the same as for `step`. If the pivot's outcome is still unknown after the
-        last attempt, it is compensated if possible. Otherwise, it is parked for an operator.
+        The arguments are the same as for `step`. After the last attempt, it may still be unknown
+        whether the pivot took effect. The pivot is then compensated if it has a compensation.
+        Otherwise, it waits for an operator.
         """
         step = self.step(*arguments, **options)
         self._operations[step.index]["pivot"] = True
@@ -253,8 +254,9 @@ class Saga(Drawn):
     def check(self, stores: Mapping[str, Any] | None = None) -> None:
         """Validate the saga. Raises `InvalidRequest` if it cannot run.
 
-        If you pass a service's `stores`, this also checks that they can compensate each step. Steps
-        whose store was given as an object are updated to use that store's name in `stores`.
+        If you pass a service's `stores`, this also checks that they can compensate each step. If
+        you added a step with a store object instead of a name, the step gets the name under which
+        `stores` has that object.
         """
         for operation in self._operations if stores is not None else ():
             store = operation["store"]
@@ -315,8 +317,8 @@ class Saga(Drawn):
 
         Args:
             service: The service that has the saga's stores.
-            timeout_seconds: The time after which the saga is aborted, unless its pivot or its last
-                step has completed.
+            timeout_seconds: If neither the pivot nor the last step has completed after this time,
+                the saga is aborted.
             consistency_level: With "strong", the saga locks the keys of its steps until it has
                 finished. With "session" or "eventual", it takes no locks.
             metadata: Your own data, which the journal keeps with the saga.

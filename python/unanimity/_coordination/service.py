@@ -278,18 +278,24 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def start(self) -> None:
         """Open the journal and the stores, and run recovery. This method is idempotent.
 
-        It waits while the stores apply the decided transactions of dead processes, up to the
-        commit timeout. If a store is failing, it logs a warning and returns.
+        A process may have died after deciding a transaction, but before the stores applied the
+        decision. This method waits until they have applied it, for at most
+        `timeouts.commit_phase_timeout_seconds`. If a store keeps failing, the method logs a warning
+        and returns.
         """
         await self._ready()
 
     async def close(self, timeout: float | None = None) -> None:
         """Take no new work, wait up to `timeout` seconds for running work, and close the service.
 
-        The default is `timeouts.drain_seconds`. After that time, nothing starts, and async calls
-        are cancelled. A call that is running in a thread keeps its work until it ends or the
-        process exits, and the service finishes closing in the background. Concurrent calls of this
-        method wait for the same drain.
+        `timeout` defaults to the setting `timeouts.drain_seconds`. Once it has passed, the service
+        starts nothing more, and cancels the async functions that are still running.
+
+        A function that is running in a thread cannot be cancelled. No other process takes over its
+        work until the function returns or this process exits. `close` returns without waiting for
+        it, and the service finishes closing in the background.
+
+        If you call `close` several times concurrently, all calls wait for the same shutdown.
 
         Unfinished work stays in the journal, and is resumed by another process or the next start.
         The stores are closed too, unless another service in this process uses them.
@@ -693,8 +699,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def explain(self, request: CoordinationRequest) -> CoordinationPlan:
         """Describe how a request would be run and why, without calling any store.
 
-        Raises `InvalidRequest` if the request is invalid. Whether a store is read-only is estimated
-        from the text of its operations. Only the store's vote can confirm it.
+        Raises `InvalidRequest` if the request is invalid. The plan may say that the request only
+        reads from a store. That is an estimate from the text of the operations. When the request
+        runs, the store itself reports whether it has changed anything.
         """
         from .plan import CoordinationPlan
 
@@ -714,8 +721,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Collect operations in an `async with` block, and run them when the block exits.
 
         Args:
-            coordination_id: Identifies the transaction. Repeating a block with the same id and
-                operations changes nothing, and gives the first result. Defaults to a new id.
+            coordination_id: Identifies the transaction. If you repeat a block with the same id and
+                operations, nothing changes, and `tx.result` is the result of the first time.
+                Defaults to a new id.
             coordination_type: The protocol to use.
             timeout_seconds: How long the transaction may take. Defaults to the setting
                 `timeouts.default_transaction_timeout_seconds`.
@@ -827,14 +835,19 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> ServiceLock:
         """Hold a named lock for an `async with` block, which yields the `ActiveLock`.
 
-        The lock applies across all services that share this service's locks, that is, those on the
-        same journal. With `shared=True`, other shared holders are allowed.
+        The lock applies to all services that use the same lock manager. By default, those are the
+        services that use the same journal. With `shared=True`, several blocks can hold the lock at
+        once, provided that all of them pass it.
 
         Transactions use the same locks: "stock/lamp" is the lock for the key "lamp" in the store
-        "stock". Requests inside the block do not wait for the block's own lock, and raise
-        `LockLost` if it was lost. The next holder waits until they have finished, even if this
-        process dies, but not for workflow runs or eventual deliveries. Entering the block can raise
-        `LockTimeout`, `DeadlockDetected` or `LockError`.
+        "stock". A transaction that you start inside the block does not wait for the block's own
+        lock. If that lock has been lost, the transaction raises `LockLost`.
+
+        The next holder of the lock waits until the requests that you made in the block have
+        finished, even if this process dies. It does not wait for workflow runs that you started
+        there, or for changes that are delivered in the background with "eventual" consistency.
+
+        Entering the block can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
 
         Args:
             name: The name to lock, of at most 256 characters.
@@ -852,6 +865,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     async def reset_fencing_tokens(self, *, timeout_seconds: float = 30) -> list[str]:
         """Make the stores accept the tokens of a lock manager that is new, empty or restored.
+
+        Each lock has a fencing token, a number that increases with each grant. A store rejects a
+        token that is lower than one it has seen, so it rejects a manager that counts from the
+        beginning again.
 
         First stop the processes that still use the previous manager. This call briefly locks each
         store in turn, so it has to wait for the transactions that are using that store. If they
@@ -873,8 +890,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> CoordinationResult:
         """Wait for a coordination to finish. Raises `asyncio.TimeoutError` after `timeout`.
 
-        The request may still be in the outbox of one of the stores. If the id is being retried by
-        `retry`, the result is that of the last attempt.
+        You can also wait for a request that has not started yet because it is still in the outbox
+        table of one of the stores. If `retry` makes several attempts for the id, this method
+        returns the result of the last one.
 
         Args:
             coordination_id: The id of a request or a workflow run.
@@ -927,8 +945,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def recover(self) -> RecoveryReport:
         """Finish the coordinations that this process or a dead process has left open.
 
-        Recovery also runs automatically on startup. The first call includes the coordinations that
-        were finished then in its report.
+        Recovery also runs automatically when the service starts. The first time that you call this
+        method, its report also lists the coordinations that were finished at startup.
         """
         report: dict[str, list[str]] = await self._call_coordinator(Coordinator.recover)
         from .._observe.history.records import RecoveryReport
@@ -936,16 +954,16 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return RecoveryReport(**report)
 
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
-        """Manually resolve a coordination as "commit" or "abort". The reason is journaled.
+        """Decide manually whether a stuck coordination commits or aborts.
 
-        Use "retry" after fixing whatever made a store reject the decision: the decision is then
-        delivered to that store again. If the store still rejects it, `InvalidRequest` is raised and
-        nothing is recorded.
+        If a store has rejected a decision, fix the cause, and then pass "retry". The service sends
+        the decision to that store again. If the store still rejects it, `InvalidRequest` is raised
+        and nothing is recorded.
 
         Args:
             coordination_id: The id that `stuck` lists.
             outcome: "commit", "abort" or "retry".
-            reason: Your explanation, for other operators.
+            reason: Your explanation for other operators, which is recorded in the journal.
         """
         checked_text(coordination_id, "coordination_id")
         checked_text(reason, "reason")
@@ -981,10 +999,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return await taken(rows, make)
 
     async def redrive(self, operation_id: str, coordination_id: str | None = None) -> bool:
-        """Retry a parked step. Returns False if no step with this id is parked.
+        """Retry a step that `dead_letters` lists. Returns False if no such step is parked.
 
         Pass `coordination_id` if several coordinations have an operation with this id. Raises
-        `InvalidRequest` if the id is ambiguous, or if another process is driving the coordination.
+        `InvalidRequest` if the id is ambiguous, or if another process is running the coordination.
         """
         checked_text(operation_id, "operation_id")
         if coordination_id is not None:
@@ -999,7 +1017,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         coordination_id: str | None = None,
         reason: str | None = None,
     ) -> int:
-        """Retry the parked steps of this process and of all workflows, and return their number.
+        """Retry the parked steps that match the filters, and return their number.
+
+        The call retries the parked steps of all workflow runs, and all parked projections. The step
+        of any other coordination is retried only if this process is running that coordination.
 
         Args:
             store: Retry only the steps of this store.

@@ -72,7 +72,7 @@ class EventStreams(ServiceInspection):
     async def subscribe_events(
         self, from_position: int = 0, stream_id: str | None = None
     ) -> AsyncIterator[Event]:
-        """Iterate over all events after a global position, including future ones.
+        """Iterate over the events after `from_position`, and keep waiting for new ones.
 
         To resume after a restart, pass the `global_position` of the last event that you handled.
         Events from this process arrive immediately, and events from other processes within a tenth
@@ -138,7 +138,7 @@ class EventStreams(ServiceInspection):
         return Snapshot(stream_id, version, state, utc_time(taken_at))
 
     async def projections(self) -> list[ProjectionRecord]:
-        """Return each store's progress through the events."""
+        """Return how far each store that implements `apply_event` has got in applying events."""
         rows = await self._call_coordinator(Streams.projections)
         from .._observe.history.streams import ProjectionRecord
 

@@ -29,7 +29,8 @@ class AuditedService(ServiceCore):
     def name_keys(self, keys: Mapping[str, str], *, column: str = "subject") -> None:
         """Set the default `keys` for `compare` and `erase`: where each store keeps its ids.
 
-        `column` is the column of the first table that identifies the person whom an id belongs to.
+        `erase` looks for a person's rows in the first table in `keys`. `column` names the column of
+        that table that identifies the person.
         """
         self._default_keys = (dict(keys), column)
 
@@ -48,13 +49,15 @@ class AuditedService(ServiceCore):
 
         `keys` gives the location of the ids in each store: `"facts.id"` for a table column, or
         `"facts/{}.txt"` for the keys of a key-value store. `truth` names the store that is the
-        source of truth, and defaults to the first one. `contents` specifies what else must be
-        equal: a column for a table, or "value" for a key-value store.
+        source of truth, and defaults to the first one. To compare the data as well as the ids, pass
+        `contents`. It maps each store to the column to compare, or to "value" for a key-value
+        store.
 
         With `repair=True`, the other stores are changed to match the source of truth, in one
-        coordination per id. If a value cannot be copied to a store, pass a function for that store
-        in `rebuild`, which returns the operation for an id. Without `repair`, nothing is changed,
-        and the report lists what a repair would do.
+        coordination per id. Some values, such as embeddings, cannot be copied from the source of
+        truth. For a store with such values, pass a function in `rebuild` that takes an id and
+        returns the operation that writes its value. Without `repair`, nothing is changed, and the
+        report lists what a repair would do.
 
         The call waits at most `patience` seconds for running coordinations, and skips the ids of
         those that have not finished by then. The report counts all differences, and lists the first
@@ -80,16 +83,18 @@ class AuditedService(ServiceCore):
     ) -> Erasure:
         """Atomically delete a person's data from all stores, and then from the journal.
 
-        `keys` is the same as for `compare`. In the first table in `keys`, `column` (by default
-        "subject") identifies the person whom each id belongs to, and every store deletes that
-        person's ids. The stores are then read again, and the journal removes the finished
-        coordinations that contain the person or the ids. Returns a receipt that records how much
-        was deleted and when that was verified, but contains none of the data. A service without
-        a SQL store needs no `keys`.
+        `keys` is the same as for `compare`. The call first finds the person's ids: those of the
+        rows in the first table in `keys` whose `column` (by default "subject") equals `subject`. It
+        deletes those ids from every store, and reads the stores again to verify that. It then
+        removes from the journal the finished coordinations that contain the subject or those ids.
 
-        The receipt lists whatever could be neither removed nor ruled out, and so does every later
-        one. After reviewing such `locations`, pass those that hold none of the person's data as
-        `checked`, and the records, events and drafts that are the person's as `confirmed`.
+        Returns a receipt that records how much was deleted and when that was verified, but contains
+        none of the data. A service without a SQL store needs no `keys`.
+
+        If a place may still hold the person's data, the receipt lists it in `locations`, and so
+        does the receipt of every later call. Review each such location, and call `erase` again.
+        Pass the locations that hold none of the person's data as `checked`. Pass the records,
+        events and drafts that belong to the person as `confirmed`, to have them removed.
         """
         from .erasure.eraser import erase
 

@@ -165,31 +165,33 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     The service starts on first use. Use it in `async with`, or call `close()`, to close it.
 
-    If you pass a `RaftConsensusService` and no `journal`, the cluster stores the journal. Should
-    this process die, a service with the same stores on another node finishes its transactions. If
-    you pass both, the cluster stores only the decisions.
+    If you pass a `RaftConsensusService` and no `journal`, the cluster stores the journal. If this
+    process then dies, a service on another node finishes its transactions, provided that it has the
+    same stores. If you pass a `journal` as well, the cluster stores only the decisions to commit or
+    abort.
 
     Args:
         stores: Maps the names that requests use to store objects. A store is one of the classes in
             `unanimity.stores`, or any object with the methods of `IStorageStore`, sync or async.
-        consensus_service: Makes each decision final before a store receives it. Without one, the
-            journal decides alone.
+        consensus_service: Records each decision to commit or abort, usually in a cluster, before
+            any store receives it. Without one, a decision is final once it is in the journal.
         lock_manager: Grants the locks of `strong` transactions and of `lock`. By default, the
             services that use one journal share their locks.
         event_bus: Receives the service's events, such as `COORDINATION_COMPLETED`. Any object with
             a `publish_event` method will do.
         metrics_collector: Receives the service's metrics, through `increment_counter` and
             `record_histogram`. Defaults to a `PrometheusMetrics`.
-        journal: Where requests and decisions are made durable: a file path, the address of a
-            PostgreSQL database, or "memory:" if they need not survive the process. The journal
-            remembers each id, so a repeated request gets its first result.
+        journal: The location of the journal, which is the log of requests and decisions. Pass a
+            file path, the address of a PostgreSQL database, or "memory:" if the log need not
+            survive the process. The journal remembers each id, so a repeated request gets its first
+            result.
         alerting_service: Receives alerts through `send_alert`. By default, they are logged.
         config: Settings such as timeouts and retention, as a `CoordinationConfig` or a dict. To
             load a YAML file, use `from_config`.
-        node_id: If the configuration describes a cluster, the node that this process runs. Alerts
-            also include this name.
-        workflows: The workflows that this service executes. Pass an empty list if it only starts
-            runs that other services execute.
+        node_id: The name of this process's node, if the configuration describes a cluster. The name
+            also appears in alerts.
+        workflows: The workflows that this service executes. If this service only starts workflows,
+            and other services execute them, pass an empty list.
 
     Examples:
         >>> stock, search = MemoryStore("stock"), MemoryStore("search")
@@ -324,13 +326,13 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> CoordinationService:
         """Create a service from a YAML file, a mapping, or a `CoordinationConfig`.
 
-        Later sources take precedence: defaults, the file, environment variables, then `overrides`.
-        An override is either a configuration key, such as
-        `timeouts={"prepare_phase_timeout_seconds": 5}`, or a constructor argument, such as
-        `lock_manager=` or `workflows=`.
+        If a setting is given more than once, `overrides` take precedence over environment
+        variables, and those over the file. A setting that is not given keeps its default. An
+        override is either a configuration key, such as `timeouts={"prepare_phase_timeout_seconds":
+        5}`, or a constructor argument, such as `lock_manager=` or `workflows=`.
 
-        The components that the configuration describes are created, started and closed along with
-        the service.
+        If the configuration describes components, such as a lock manager or an event bus, the
+        service creates, starts and closes them.
 
         Args:
             config: The path of the YAML file, or the configuration itself.
@@ -368,9 +370,9 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> WorkflowRun[_Answer]:
         """Start a workflow run, and return as soon as it is recorded in the journal.
 
-        Calling this again with the same `id` returns the same run, even after a crash or from
-        another process. The run is executed by a service that has the workflow in its
-        `workflows=[...]`, which need not be this one.
+        A run is one execution of a workflow. Calling this again with the same `id` returns the same
+        run, even after a crash or from another process. The run is executed by a service that has
+        the workflow in its `workflows=[...]`, which need not be this one.
 
         Args:
             workflow: A function with `@durable.workflow`, the result of its `options(...)`, or a
@@ -415,9 +417,10 @@ class CoordinationService(AuditedService, ICoordinationService):
         dry_run: bool = False,
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
-        """Cancel the open runs that match the filters of `list_workflows`.
+        """Cancel the unfinished workflow runs that match the filters.
 
-        An interrupted call can be repeated, and does nothing twice.
+        You must pass at least one filter. If the call is interrupted, repeat it. It skips the runs
+        that it has already cancelled.
 
         Args:
             workflow: Only the runs of this workflow.
@@ -426,8 +429,10 @@ class CoordinationService(AuditedService, ICoordinationService):
             since: Only runs that were started at this time or later.
             until: Only runs that were started before this time.
             reason: The reason that each run receives.
-            dry_run: Change nothing, and only count.
-            progress: Called with the count before anything changes, and then after every 200 runs.
+            dry_run: If True, the call counts the runs that it would cancel, and changes nothing.
+            progress: A function that receives the `BulkResult` so far. It is called once the
+                matching runs have been counted, before any is changed, and again after every 200
+                runs.
         """
         from .._workflows.client.bulk_actions import Selection, cancel_all
 
@@ -446,7 +451,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         dry_run: bool = False,
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
-        """Retry the parked runs that match. The arguments are those of `cancel_workflows`."""
+        """Retry the parked workflow runs that match the filters.
+
+        A run is parked if it is waiting for an operator or for corrected code. The arguments are
+        those of `cancel_workflows`.
+        """
         from .._workflows.client.bulk_actions import Selection, retry_all
 
         selection = Selection(workflow, state, labels, since, until)
@@ -466,11 +475,15 @@ class CoordinationService(AuditedService, ICoordinationService):
         dry_run: bool = False,
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
-        """Run the finished runs that match again, oldest first, like `WorkflowRun.rerun`.
+        """Call `WorkflowRun.rerun` for each finished run that matches, oldest first.
 
-        The arguments are those of `cancel_workflows`, but `since` and `until` apply to the time at
-        which a run finished. `state` is "failed" by default. A run that has a rerun is skipped, and
-        so is one that was cancelled, replaced or aborted. The state "cancelled" selects those.
+        The filters, `dry_run` and `progress` work as in `cancel_workflows`, except that `since` and
+        `until` apply to the time at which a run finished. For `from_step`, `keep` and `allow`, see
+        `WorkflowRun.rerun`.
+
+        A run that has already been rerun is skipped. By default, only failed runs are selected, and
+        runs that were cancelled, replaced or aborted are skipped. To rerun those, pass
+        `state="cancelled"`.
         """
         from .._workflows.client.bulk_actions import Selection, rerun_all
         from .._workflows.client.reruns import Answers
@@ -491,11 +504,15 @@ class CoordinationService(AuditedService, ICoordinationService):
         missed: Literal["last", "all", "none"] = "last",
         **kwargs: Any,
     ) -> Schedule:
-        """Start runs at intervals, or by a cron expression in `zone` (UTC by default).
+        """Create a schedule, which starts a workflow at intervals or by a cron expression.
 
-        The workflow receives the scheduled time, followed by `args` and `kwargs`. `missed` says
-        which times still get a run if they pass while no process is running, or while the previous
-        run is open. Calling this again with the same `id` changes the definition.
+        Pass either `every_seconds` or `cron`. A cron expression uses the time zone `zone`, which is
+        UTC by default. The workflow receives the scheduled time, followed by `args` and `kwargs`.
+        If a schedule with this `id` exists, the call changes its definition.
+
+        A scheduled time is missed if no process is running, or if the previous run has not
+        finished. `missed` says which of those times get a run later: "last" for only the latest
+        one, "all" or "none".
         """
         from .._workflows.client.schedules import check_unambiguous, define, times_of
 
@@ -515,7 +532,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         return Schedule(self._runs(), id)
 
     async def schedules(self) -> ScheduleList:
-        """List the schedules in the journal with their next times, sorted by id."""
+        """List the schedules by id, each with the time at which it next starts a run."""
         from .._workflows.client.dispatcher_listing import list_schedules
 
         return await list_schedules(self)
@@ -527,7 +544,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         return QueueHandle(self._runs(), name)
 
     async def queues(self) -> QueueList:
-        """List the queues in the journal with their loads and limits, sorted by name."""
+        """List the queues by name, each with its limits and its waiting and running work."""
         from .._workflows.client.dispatcher_listing import list_queues
 
         return await list_queues(self)
@@ -545,7 +562,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         state: str | None = "pending",
         limit: int | None = None,
     ) -> list[Proposal]:
-        """List the drafts for these reviewers in this state, newest first. None matches any."""
+        """List drafts, newest first. By default, only those that await a decision are listed.
+
+        To list the drafts that were proposed to one group, pass its name as `reviewers`. To list
+        drafts in any state, pass `state=None`.
+        """
         from .._governance.drafts.proposal import Proposal, find_drafts
         from .._views.viewed import ViewedList
 
@@ -566,15 +587,17 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Copy some data before an `async with` block, and restore it if the block fails.
 
         Use this for a library that writes with its own clients, and so cannot join a transaction.
-        If the block raises or its process dies, the parts are restored before other blocks or
-        transactions can use them. Readers can see the block's changes before it ends. Open a
-        library's objects inside the block, and close them there. The journal must be a file.
+        You name the data that the block may change, which is called its parts. If the block raises
+        or its process dies, the parts are restored before other blocks or transactions can use
+        them. Readers can see the block's changes before it ends. Open and close the library's
+        clients inside the block. The journal must be a file.
 
         This is safe only under the rules in `docs/how-to/existing-code.md`, because a restore also
         undoes whatever other code has written to the parts.
 
-        Entering the block raises `InvalidRequest` if a part could not be restored faithfully. If a
-        restore fails, this block and later ones raise `StoreError` until it has succeeded.
+        Entering the block raises `InvalidRequest` if the service would be unable to restore a part
+        exactly. If a restore fails, the block raises `StoreError`. Later blocks raise it too, until
+        the restore has succeeded.
 
         Args:
             name: The name of the block. Blocks with the same name run one at a time.
@@ -592,10 +615,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         return self._block(name, parts, timeout_seconds).entered()
 
     async def replaced_by(self, coordination_id: str) -> list[dict[str, Any]]:
-        """Return the data that the restore of a protected block has replaced, as operations.
+        """Return the data that was overwritten when a failed `protect` block was undone.
 
-        The id is that of the restore's transaction, which is logged and listed in the history. To
-        write an item back, call `tx.add(**operation)`.
+        The service restores a block's data in a transaction. Pass the id of that transaction, which
+        you find in the log messages and in `history`. Each item of the result is an operation. To
+        write the item's data back, call `tx.add(**operation)`.
         """
         path = self._blocks().replaced().get(checked_text(coordination_id, "coordination_id"))
         if path is None:
@@ -631,9 +655,9 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def ready(self) -> bool:
         """Return whether the service can do its work, for the application's readiness probe.
 
-        This is the check of `/ready`: it fails while the service is starting or closing, or while
-        its journal or a store is unavailable. The reason is logged. The first call starts the
-        service.
+        The result is False while the service is starting or closing, or while its journal or a
+        store is unavailable. The reason is logged. The HTTP endpoint `/ready` makes the same check.
+        If the service has not been started yet, this call starts it.
         """
         from .._operate.control.readiness import Readiness
 
@@ -644,8 +668,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.
 
-        A coordination counts as stuck if it has made no progress for `after_seconds`. Parked steps
-        are always listed.
+        A coordination counts as stuck if it has made no progress for `after_seconds`. A parked
+        step, which is waiting for an operator, is listed however recently it was parked.
         """
         from .._operate.control.stuck_work import find_stuck
 
@@ -655,7 +679,7 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the full journal record of a coordination, or None if it is unknown.
 
-        The record of a workflow run is displayed with the run's first steps.
+        If you display the record of a workflow run, the output also shows the run's first steps.
         """
         record = await self._describe(coordination_id)
         if record is None:

@@ -753,7 +753,11 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         state: str | None = "pending",
         limit: int | None = None,
     ) -> list[Proposal]:
-        """List the drafts for these reviewers in this state, newest first. None matches any."""
+        """List drafts, newest first. By default, only those that await a decision are listed.
+
+        To list the drafts that were proposed to one group, pass its name as `reviewers`. To list
+        drafts in any state, pass `state=None`.
+        """
         found = self._wait("drafts", (reviewers,), {"state": state, "limit": limit})
         return ViewedList(self._wrapped(proposal) for proposal in found)
 

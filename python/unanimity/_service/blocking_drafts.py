@@ -37,7 +37,7 @@ class Proposal(Blocking, async_class=_Proposal):
     _repr_html_ = plain(_Proposal._repr_html_)
 
     def revert(self, reviewers: str | None = None) -> Proposal:
-        """Propose the inverse of an applied draft, by default to the same reviewers."""
+        """Propose a new draft that undoes this applied one, by default to the same reviewers."""
         inverse: Proposal = self._wait("revert", (reviewers,))
         return inverse
 

@@ -295,18 +295,18 @@ class IStorageStore(ABC):
     prepared_list_is_exclusive: bool = False
     """Whether `list_prepared_transactions` lists only the transactions of one journal.
 
-    Set this to True if no service with a different journal prepares transactions in this store, or
-    if the list omits them. The begin record then does not have to be on disk before the prepare,
-    which saves one fsync per transaction. A prepared transaction without a record is rolled back on
-    the next start. If you set this incorrectly, the prepared transactions of other services are
-    rolled back.
+    Set this to True if all services that use the store have the same journal, or if the list omits
+    the transactions of other journals. The service can then call `prepare_transaction` before its
+    own record of the transaction is on disk, which saves one fsync. In return, when it starts, it
+    rolls back every listed transaction that its journal does not know. If you set this incorrectly,
+    it therefore rolls back the transactions of other services.
     """
 
     is_volatile: bool = False
-    """Whether the store loses its data when the process exits, so its votes are not durable.
+    """Whether the store loses its data, even prepared changes, when the process exits.
 
-    Set this for in-memory stores used in tests. `unanimity.testing.check_store` reports it, and
-    skips the checks that require a restart.
+    Set this for in-memory stores used in tests. `unanimity.testing.check_store` then skips the
+    checks that require a restart, and says so in its report.
     """
 
     compensable_operations: Collection[str] = ()
@@ -377,11 +377,13 @@ class IStorageStore(ABC):
     async def apply_event(self, event: Event) -> None:
         """Apply one event to the store. Events arrive one at a time, in global order.
 
-        If this raises, the event is retried, and the projection is parked after the last attempt.
-        `Permanent` parks it immediately, whereas `ConnectionError` is retried indefinitely.
+        If this method raises, the event is retried. After the last attempt, the store is parked: it
+        receives no further events until an operator retries it with `redrive`. If you raise
+        `Permanent`, the store is parked at once. After a `ConnectionError`, the event is retried
+        indefinitely.
 
-        An event can be redelivered after a crash, and all events are redelivered when the
-        projection is rebuilt. Either store `event.global_position` together with each change, or
+        An event can arrive again after a crash, and all events arrive again if you call
+        `rebuild_projection`. Either store `event.global_position` together with each change, or
         make the changes idempotent.
         """
         raise self._not_implemented("apply_event")
@@ -395,8 +397,8 @@ class IStorageStore(ABC):
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
         """Delete any records of these transactions, whose ids may then be reused.
 
-        Called just before the journal removes the transactions, `retention.finished_days` after
-        they finished.
+        The service calls this just before it removes the transactions from the journal. That
+        happens `retention.finished_days` days after they finished.
         """
         return None
 

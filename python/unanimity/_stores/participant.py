@@ -89,13 +89,13 @@ class Participant(IStorageStore):
     operations find it in `request.context`. If the function returns an `OperationResult`, that is
     used as is.
 
-    An exception means that the outcome is unknown, and the function is called again. A second call
-    with the same `operation_id` should therefore have no effect. Raise `Permanent` to signal that
-    the operation had no effect and that a retry would not help.
+    If the function raises, the service cannot tell whether it had an effect, and calls it again.
+    Write it so that a second call with the same `operation_id` has no effect. Raise `Permanent` to
+    signal that the operation had no effect and that a retry would not help.
 
-    An operation in a request can specify an explicit `compensation`, whose `type` is one of the
-    registered operations. That operation's function is then called with the compensation as
-    `request.operation`.
+    A request can give an operation its own `compensation`: a dict whose "type" names another
+    registered operation. To undo the step, the service calls the function of that other operation,
+    with the dict as `request.operation`.
 
     Examples:
         >>> payments = Participant("payments")
@@ -189,7 +189,11 @@ class Participant(IStorageStore):
         return self._result_of(await found.run(request))
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo the operation with its explicit `compensation`, or else the registered one."""
+        """Undo the operation.
+
+        If the operation has a `compensation` field, that is executed. Otherwise, the function that
+        was registered as its compensation is called.
+        """
         undoing = request.operation.get("compensation")
         if undoing is None and "compensation" in request.operation:
             return OperationResult(self.store_name, "SUCCESS")

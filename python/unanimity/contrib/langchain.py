@@ -13,5 +13,6 @@ if TYPE_CHECKING:
     from ._langchain import LangChainStore
 else:
     LangChainStore = LateClass("_langchain", "LangChainStore")
+    """A LangChain vector store backed by a `Memory`, either async or from `unanimity.sync`."""
 
 __all__ = ["LangChainStore"]

@@ -16,6 +16,8 @@ else:
     LangGraphCheckpointer = LateClass(
         "_langgraph_parts.checkpointer", "LangGraphCheckpointer", "langgraph"
     )
+    """A LangGraph checkpointer backed by a `Memory`, either async or from `unanimity.sync`."""
     LangGraphStore = LateClass("_langgraph_parts.store", "LangGraphStore", "langgraph")
+    """A LangGraph store backed by a `Memory`, either async or from `unanimity.sync`."""
 
 __all__ = ["LangGraphCheckpointer", "LangGraphStore"]

@@ -13,5 +13,6 @@ if TYPE_CHECKING:
     from ._llama_index import LlamaIndexStore
 else:
     LlamaIndexStore = LateClass("_llama_index", "LlamaIndexStore")
+    """A LlamaIndex vector store backed by a `Memory`, either async or from `unanimity.sync`."""
 
 __all__ = ["LlamaIndexStore"]

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from ._pydantic_ai import UnanimityDurability
 else:
     UnanimityDurability = LateClass("_pydantic_ai", "UnanimityDurability", "pydantic-ai")
+    """A pydantic-ai capability that records an agent's model requests and tool calls as steps."""
 
 __all__ = ["UnanimityDurability", "send_answer"]
 

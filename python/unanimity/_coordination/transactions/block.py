@@ -186,9 +186,9 @@ class Transaction:
     ) -> None:
         """Lock a key until the transaction finishes, like SELECT ... FOR UPDATE.
 
-        Data that you read after acquiring the lock stays current, because other transactions with
-        strong consistency wait before they use the key. `store` is one of the service's store
-        objects, or its name.
+        Other transactions with "strong" consistency, the default, wait for the lock before they use
+        the key. They therefore cannot change a value that you read after taking the lock. `store`
+        is one of the service's store objects, or its name.
 
         Raises `LockTimeout` or `DeadlockDetected` if the lock is not granted. The transaction can
         then be retried with the same id.
@@ -238,14 +238,17 @@ class Transaction:
         """Make all subsequent statements on your own connection part of the transaction.
 
         `connection` is an asyncpg, psycopg, psycopg2, sqlite3 or aiosqlite connection, or a
-        SQLAlchemy connection or session (sync or async). It must be connected to the database of
-        one of the service's PostgreSQL stores, or of a SQLite store whose `last_resource` is "auto"
-        or True. Pass the name of that `store` if several qualify.
+        SQLAlchemy connection or session (sync or async). The service must have a store for the same
+        database: either a `PostgresStore`, or a `SqliteStore` whose `last_resource` is "auto" or
+        True. If it has several such stores, pass the name of the right one as `store`.
 
         If the connection already has an open transaction, for example after a read, everything in
-        it becomes part of this transaction. When the block exits and all other stores have
-        prepared, the connection commits together with the row that records the decision. Otherwise,
-        it is rolled back. Do not commit or roll back yourself.
+        it becomes part of this transaction.
+
+        When the block exits, the other stores prepare their changes. The service then writes a row
+        that records the decision to commit on your connection, and commits the connection. If the
+        block raises or a store cannot prepare, the service rolls the connection back. Do not commit
+        or roll back yourself.
         """
         from .enlist import EnlistedTransaction, store_to_enlist
 

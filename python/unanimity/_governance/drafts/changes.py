@@ -26,8 +26,10 @@ _KEYS_SHOWN = 5
 class KeyChange:
     """The value of a key or a fact before and after a change. None means that it does not exist.
 
-    If the values are unknown, as for a statement, `operation` has the operation's fields. It also
-    has any further fields of a `put`, such as `ttl_seconds`.
+    For some operations, such as SQL statements, the values are unknown. `operation` then has the
+    operation's fields. For a `put`, it has only the additional fields, such as `ttl_seconds`. If
+    `is_checked` is False, the draft cannot detect that this data has changed since it was
+    collected.
 
     Examples:
         >>> from unanimity.durable import KeyChange

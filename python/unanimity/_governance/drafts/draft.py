@@ -64,7 +64,10 @@ class ServiceDraft:
         return self._stored
 
     async def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
+        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
+
+        The operations that the function adds to `tx` take effect only when the draft is applied.
+        """
         inner, arguments, results = checked_function(function), Arguments(args, kwargs), []
 
         async def call(tx: DraftTransaction) -> None:
@@ -87,7 +90,10 @@ class ServiceDraft:
         return await Proposal._read(stored, row)
 
     async def apply(self) -> None:
-        """Apply the changes without a review, exactly once, or raise `DraftOutdated`."""
+        """Apply the changes without a review, exactly once.
+
+        If the data that they rely on has changed since, this raises `DraftOutdated` instead.
+        """
         async with self._next_turn():
             check_applied(await (await self._open()).apply())
 

@@ -116,7 +116,7 @@ _create_step: StepFunction[[str, str], None] = StepFunction(
 
 
 class Draft:
-    """Changes that a workflow collects, asks a person about, and applies.
+    """A set of changes that a workflow collects, so that a person can review them first.
 
     In a synchronous workflow, omit each `await`.
 
@@ -157,7 +157,10 @@ class Draft:
         self.id = sha256(unique.encode()).hexdigest()[:32]
 
     def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
-        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
+        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
+
+        The operations that the function adds to `tx` take effect only when the draft is applied.
+        """
         inner = checked_function(function)
         name, shape = getattr(inner, "__name__", "add"), Shape(inner, skips_first=True)
         # The function gets copies, because a replay would not repeat its changes to the originals.
@@ -212,7 +215,10 @@ class Draft:
         return self._in_turn("propose", propose)
 
     def apply(self) -> Awaitable[None]:
-        """Apply the changes atomically and exactly once, or raise `DraftOutdated`."""
+        """Apply the changes atomically and exactly once.
+
+        If the data that they rely on has changed since, this raises `DraftOutdated` instead.
+        """
 
         async def apply() -> None:
             check_applied(await self._row("apply", StoredDraft.apply))

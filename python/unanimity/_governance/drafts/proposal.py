@@ -33,7 +33,10 @@ def outdated_keys(row: Row) -> Keys:
 
 
 class Proposal(Printed):
-    """A stored draft, as it was when it was read or last decided through this object.
+    """A stored draft, which you can review, and then approve or reject.
+
+    The attributes show the draft as it was when you read it. They are updated when you approve or
+    reject it through this object, but not when someone else does.
 
     Examples:
         >>> stores = {"stock": MemoryStore(), "drafts": SqliteStore("drafts.db")}
@@ -79,9 +82,15 @@ class Proposal(Printed):
     async def approve(
         self, *, by: str, reason: str | None = None, digest: str | None = None
     ) -> bool:
-        """Approve the content with this digest. Returns False if the draft was already decided.
+        """Approve the draft. Returns False if it was already decided.
 
-        Unless a workflow is waiting, this also applies the changes, or raises `DraftOutdated`.
+        To ensure that the reviewer approves exactly what they saw, pass the `digest` of the
+        proposal that you showed them. If the draft differs from it, the call raises
+        `InvalidRequest`.
+
+        If a workflow is waiting for the decision in `Draft.ask`, it is up to that workflow to apply
+        the changes. Otherwise this call applies them, or raises `DraftOutdated` if the data that
+        they rely on has changed.
         """
         is_first = await self._decide(
             "approved", by, reason, self.digest if digest is None else digest
@@ -101,9 +110,9 @@ class Proposal(Printed):
         return row is not None
 
     async def revert(self, reviewers: str | None = None) -> Proposal:
-        """Propose the inverse of an applied draft, by default to the same reviewers.
+        """Propose a new draft that undoes this applied one, by default to the same reviewers.
 
-        Raises `RevertConflict` if a key has changed since.
+        Raises `RevertConflict` if one of the draft's keys has changed since it was applied.
         """
         await self._check_applied()
         reviewers = checked_text(reviewers or self.reviewers, "reviewers")

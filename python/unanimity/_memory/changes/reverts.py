@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class MemoryChange(Printed):
-    """One call, transaction or applied draft, with each fact before and after it.
+    """The changes that one call, transaction or draft has made to a memory.
+
+    `changes` has the value of each affected fact before and after the change.
 
     Examples:
         >>> from unanimity.memory import Memory

@@ -29,9 +29,10 @@ class StepRecord:
 
     `state` is "pending", "executing", "completed", "failed", "compensating", "compensated" or
     "parked". `result` is the operation's return value, or None if it returned nothing or has not
-    completed. `redrives` holds the reason for each retry by an operator, with the name and the
-    time. `tracebacks` has the first and the latest traceback of the step and of its compensation,
-    each as `(work, attempt, text)`.
+    completed. `redrives` has an entry for each time that an operator retried the step, with the
+    reason, the operator's name and the time. `tracebacks` has the first and the latest traceback of
+    the step and of its compensation, each as `(work, attempt, text)`, where `work` is "execute" or
+    "compensate".
 
     Examples:
         >>> service = memory_service(["flights"])
@@ -70,7 +71,7 @@ class StepRecord:
         return cls(**{**fields_in(row, cls), "note": note, "tracebacks": tracebacks})
 
     def moments(self) -> list[tuple[datetime, str]]:
-        """Return the step's events with their times."""
+        """Return what happened to the step, as (time, description) pairs."""
         # The outcome of a parked step can be unknown.
         done = self.state if self.state in ("failed", "parked") else "completed"
         error = f": {self.note}" if self.note and done != "completed" else ""
@@ -88,7 +89,8 @@ class StepRecord:
 class DeadLetter:
     """A parked step: its retries are exhausted, and it is waiting for `redrive` or `resolve`.
 
-    `work` is "execute" or "compensate"; `attempts` counts the attempts at that work.
+    `work` is "execute" if the step itself has failed, or "compensate" if its compensation has.
+    `attempts` is the number of times that this was tried.
 
     Examples:
         >>> service = memory_service(["stock"])

@@ -57,13 +57,15 @@ _MICROSECOND = timedelta(microseconds=1)
 
 @dataclass(frozen=True)
 class BulkResult:
-    """What a bulk action has done so far, or would do.
+    """What `cancel_workflows`, `retry_workflows` or `rerun_workflows` has done, or would do.
 
     `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
-    the reasons for the first 20 of those, by run id. `note` explains a result that might
-    mislead, such as that of a misspelled workflow name. A run whose pivot has begun may complete
-    despite a cancellation, so it counts as skipped. `cleanup` is as in a `RerunPlan`.
+    the reasons for the first 20 failures, by run id. If a run's pivot has begun, the run may
+    complete although you cancel it, so it counts as skipped.
+
+    `note` explains a result that might mislead you. For example, if you misspell a workflow's name,
+    it says that the journal has no run of that workflow. For `cleanup`, see `RerunPlan`.
 
     Examples:
         >>> service = memory_service(workflows=[])

@@ -36,8 +36,8 @@ STALL_CHECK_SECONDS = 600.0
 class QueueChange:
     """A change that an operator has made to a queue.
 
-    `action` is "pause", "resume", "override" or "clear_override". `limits` has all limits that an
-    override replaces, including those of earlier overrides.
+    `action` is "pause", "resume", "override" or "clear_override". After an override, `limits` has
+    all limits that are overridden, including those that earlier overrides have set.
 
     Examples:
         >>> from unanimity import durable
@@ -65,10 +65,11 @@ class QueueChange:
 
 @dataclass(frozen=True)
 class QueueSummary(Viewed):
-    """The load of a queue, and the limits that apply to it.
+    """How much work is waiting and running in a queue, and the queue's current limits.
 
-    `changes` has the pause and the override that apply. In the result of a handle's `describe()`,
-    it has the last 20 changes instead.
+    `changes` lists what operators have done to the queue. If the summary comes from
+    `service.queues()`, it lists only the pause and the override that are in effect. If it comes
+    from `QueueHandle.describe()`, it lists the last 20 changes.
 
     Examples:
         >>> from unanimity import durable
@@ -117,8 +118,10 @@ class QueueSummary(Viewed):
 class ScheduleSummary(Viewed):
     """The definition and the state of a schedule.
 
-    `next_time` is in UTC, and None during a pause. It is in the past while a time is being missed.
-    `last_run` is the id of the latest scheduled run, and `is_running` whether that is still open.
+    `next_time` is when the next run is due, in UTC. It is None while the schedule is paused. It is
+    in the past if that run cannot start yet, for example because the previous run has not finished.
+    `last_run` is the id of the latest scheduled run, and `is_running` says whether that run is
+    unfinished.
 
     Examples:
         >>> from datetime import datetime

@@ -25,10 +25,13 @@ _LISTED_SECONDS, _POLL_SECONDS = 3.0, 0.02
 
 
 class QueueHandle:
-    """A queue in the journal. Its changes hold in every process, and survive deployments.
+    """A handle with which to pause a queue, or to override its limits.
 
-    Each change is recorded with its `reason`, and with who made it: `by`, or else the user of this
-    process. It applies to every run and attempt that has no slot yet.
+    A change is stored in the journal, so it applies in every process, and survives deployments. It
+    affects all runs and step attempts that the queue has not started yet.
+
+    The journal records the `reason` for each change, and who made it. That is the name that you
+    pass as `by`, or by default the user who runs this process.
 
     Examples:
         >>> from unanimity import durable
@@ -79,7 +82,10 @@ class QueueHandle:
         reason: str = "",
         by: str | None = None,
     ) -> None:
-        """Replace these limits until `clear_override` is called. The others stay as they are."""
+        """Replace the limits that you pass, until `clear_override` is called.
+
+        The limits that you omit stay as they are.
+        """
         if max_running == 0:
             raise InvalidRequest(
                 "max_running must be at least 1; to start nothing, pause the queue"

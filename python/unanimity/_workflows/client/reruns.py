@@ -95,10 +95,14 @@ class PlannedStep:
 class RerunPlan(Printed):
     """What `run.rerun()` would do, if the workflow makes the same calls as before.
 
-    `id` is the id that the rerun would get. `steps` has the calls of the original, in order; calls
-    that it never made run too. `dropped_messages` has the topics of the messages that would not be
-    delivered again, because they may be responses to calls that run again. `cleanup` names the
-    changes that the original made while handling its error, which the rerun does not undo.
+    `id` is the id that the rerun would get. `steps` lists the calls of the original run, in order.
+    The rerun also executes any calls that the original did not get to, but the plan cannot list
+    those.
+
+    `dropped_messages` has the topics of the messages that the rerun would not receive, because they
+    may be responses to calls that it executes again. `cleanup` names the calls with which the
+    original changed something while it was handling its error. The rerun does not undo those
+    changes.
 
     Examples:
         >>> from unanimity import durable

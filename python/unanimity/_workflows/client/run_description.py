@@ -89,10 +89,12 @@ class WorkflowStep:
     """A step, transaction, child workflow or compensation that a run has started.
 
     `error` and `traceback` are those of its most recent error, and are None once it has succeeded.
-    `failures` has its first failed attempt and the last 20, and `errors` the time and the error of
-    the last 20. `kind` is "step", "transaction", "child" or "compensation". `is_reused` says that
-    a rerun took its outcome from the original, without making the call. `checkpoint` is the last
-    recorded value of its heartbeats, as plain data.
+    `failures` describes its first failed attempt and the last 20. `errors` has a (time, error) pair
+    for each of the last 20.
+
+    `kind` is "step", "transaction", "child" or "compensation". `is_reused` is True if the run is a
+    rerun that took this outcome from the original run, without making the call. `checkpoint` is the
+    last recorded value that the step passed to `heartbeat`, as plain data.
 
     Examples:
         >>> from unanimity import durable
@@ -159,7 +161,10 @@ class WorkflowStep:
 
 @dataclass(frozen=True)
 class WorkflowMessage:
-    """A message that was sent to a run. It is delivered once the function could receive it.
+    """A message that was sent to a run.
+
+    `is_delivered` is True once the message has been handed to the run, so that `receive` can return
+    it.
 
     Examples:
         >>> from unanimity import durable
@@ -183,21 +188,25 @@ class WorkflowMessage:
 class WorkflowDescription(Drawn):
     """A run at one moment. Notebooks display it as a timeline and a table of its steps.
 
-    `state` is as in `unanimity list --runs`. `message` says what the run is waiting for, or why it
-    is parked or has failed. `children` has the ids of its child workflows, and `unread` counts the
-    messages of each topic that a finished run has not received.
+    `state` is one of the states that `unanimity list --runs` shows, such as "running" or "parked".
+    `message` says what the run is waiting for, or why it is parked or has failed. `children` has
+    the ids of its child workflows, and `parent` that of the run that started it as a child. If the
+    run has finished, `unread` counts the messages that it never received, by topic.
 
-    `generation` counts how often the run has continued as new; the steps and messages are those of
-    the current generation. `streams` counts the values published to each stream. `queue` is the
-    queue in which the run or one of its steps is waiting. `joined` is the id of the run that
-    does this one's work, after a debounce or a join.
+    `generation` counts the run's calls of `continue_as_new`. `steps` and `messages` cover only the
+    time since the last such call. `streams` counts the values published to each stream. `queue` is
+    the queue in which the run or one of its steps is waiting. If debouncing or `join=True` has left
+    this run's work to another run, `joined` is the id of that run.
 
-    `traceback` is that of the error in `message`. `failures` has the errors of the function that
-    have parked the run, or have caused its compensations. `arguments`, `result` and the last 100
-    `stream_values` of each stream are plain data, with `***` in place of credentials.
-    `queue_position` starts at 1. `process` names the process that has the run, if one has.
-    `rerun_of` is the id of the run that this one repeats, and `rerun_as` that of its own rerun.
-    `began_at` is when a run that was queued began. `deadline` is when the run times out.
+    `traceback` belongs to the error in `message`. `failures` lists the errors of the workflow
+    function that parked the run, or that caused its steps to be compensated. `stream_values` has
+    the last 100 values of each stream. These values, `arguments` and `result` are plain data, with
+    `***` in place of credentials.
+
+    `queue_position` starts at 1. If the run is loaded in a process, `process` names it. If this run
+    is a rerun, `rerun_of` is the id of the original. If this run has been rerun, `rerun_as` is the
+    id of the new run. If the run had to wait in a queue, `began_at` is when it began to execute.
+    `deadline` is when the run times out.
 
     Examples:
         >>> from unanimity import durable

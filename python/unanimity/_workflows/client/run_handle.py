@@ -57,8 +57,9 @@ class WorkflowRun(Generic[_Result]):
     async def result(self, timeout: float | None = None) -> _Result:
         """Wait for the run to finish, and return the function's result or raise its error.
 
-        The error has the recorded traceback as its last cause. Raises `asyncio.TimeoutError` after
-        `timeout` seconds; the run continues. The wait outlasts an outage of the journal.
+        The traceback that was recorded with the error is at the end of its `__cause__` chain. If
+        the run has not finished after `timeout` seconds, this raises `asyncio.TimeoutError`, and
+        the run continues. If the journal is temporarily unavailable, the call keeps waiting.
         """
         describe = self._workflows.internals.describe
         until = None if timeout is None else monotonic() + timeout
@@ -161,15 +162,20 @@ class WorkflowRun(Generic[_Result]):
     async def cancel(self, reason: str = "it was cancelled") -> bool:
         """Raise `CancelledError` where the function is waiting, and then compensate its steps.
 
-        A run is cancelled only once; further calls do not interrupt its cleanup. A parked run is
-        compensated without its function. A run that is past its pivot continues, and a running
-        pivot is awaited first, so use `result` to learn the outcome. Returns False if the run has
-        finished, or is parked after its pivot.
+        A run is cancelled only once, so further calls do not interrupt its cleanup. Returns False
+        if the run has finished, or if it is parked after its pivot.
+
+        A run whose pivot has succeeded cannot be cancelled, and continues. If the pivot is running,
+        it finishes first. Use `result` to learn whether the run was cancelled.
+
+        A run may be parked because no process has code that can continue it. If it has cleanup code
+        left to run, such as a `finally` block, it waits for a corrected version. Otherwise its
+        steps are compensated without calling its function.
         """
         return await self._workflows.cancel(self.id, reason)
 
     async def retry(self, reason: str = "it was retried") -> bool:
-        """Try again whatever is parked in the run. Returns False if the run has finished."""
+        """Retry the run if it is parked, or its parked steps. Returns False if it has finished."""
         return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
 
     @overload
@@ -201,20 +207,26 @@ class WorkflowRun(Generic[_Result]):
         allow: Iterable[str] = (),
         dry_run: bool = False,
     ) -> WorkflowRun[_Result] | RerunPlan:
-        """Run this finished run again, as a new run that reuses the results that still hold.
+        """Start a new run that repeats this finished one, and reuses its completed calls.
 
-        It retries failures and makes new changes only after it has reached every effect of this
-        run. If it cannot, it fails with a `StepFailed` that says how to continue. A run has at most
-        one rerun, so repeating this call returns the same one.
+        The new run, the rerun, executes the current code from the start. If it makes a call that
+        this run has completed and not compensated, it gets the recorded result. It must first make
+        all calls with which this run changed something. Only then does it retry the failed calls,
+        and execute new ones. If the code omits such a call, the rerun fails with a `StepFailed`
+        that says how to continue.
+
+        A run has at most one rerun, so repeating this call returns the same one.
 
         Args:
             id: The id of the new run. By default, it is derived from this run's.
-            from_step: The name of a step that runs again although it has completed, with the
-                calls that followed it.
-            keep: The steps whose recorded calls are still right, even if their arguments have
-                changed, and the topics whose messages still hold.
-            allow: The steps whose calls need not wait or be reached. Changed calls get new keys.
-            dry_run: Change nothing, and return what would be reused and what would run.
+            from_step: The name of a step to execute again even though it has completed. The steps
+                that followed it are executed again too.
+            keep: The names of steps whose recorded results are reused even if the code now passes
+                other arguments. If you name a topic, the rerun receives its messages again.
+            allow: The names of steps that the code may now omit, call earlier, or call with other
+                arguments. A call with other arguments gets a new `idempotency_key()`.
+            dry_run: If True, nothing is started, and the call returns a `RerunPlan`, which says
+                what would be reused and what would run.
         """
         workflows, answers = self._workflows, Answers(from_step, keep, allow)
         run = await finished_run(workflows, self.id)

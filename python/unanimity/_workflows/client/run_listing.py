@@ -57,9 +57,9 @@ _PAGE = 200
 class WorkflowSummary:
     """A run in a list. `service.get_workflow(run.id)` returns its handle.
 
-    `waits_for` says what an open run is doing or waiting for. `message` is the same, unless the run
-    is failing, is parked or has failed, in which case it gives the reason. `parent` is the id of
-    the run that has called this one.
+    `waits_for` says what an open run is doing or waiting for. If the run is failing, is parked or
+    has failed, `message` gives the reason. Otherwise it equals `waits_for`. If the run is a child
+    workflow, `parent` is the id of the run that started it.
 
     Examples:
         >>> from unanimity import durable

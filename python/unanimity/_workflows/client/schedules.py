@@ -52,7 +52,7 @@ class Schedule:
         self.id = checked_text(id, "id")
 
     async def describe(self) -> ScheduleSummary:
-        """Return the definition, the next time and the latest run."""
+        """Return the schedule's definition, when it next starts a run, and its latest run."""
         found = await read_schedule(self._workflows.service, schedule_id(self.id))
         if found is None:
             message = f"there is no schedule '{self.id}'; create it with service.schedule(...)"
@@ -60,12 +60,12 @@ class Schedule:
         return found
 
     async def pause(self) -> None:
-        """Drop all times until `resume` is called. An open run continues."""
+        """Stop starting runs until `resume` is called. A run that has started continues."""
         await self.describe()
         await self._send("pause")
 
     async def resume(self) -> None:
-        """Continue with the next time from now."""
+        """End a pause. The times that passed during the pause do not get runs."""
         await self.describe()
         await self._send("resume")
 

@@ -153,7 +153,10 @@ class ChildRun(Generic[_Result]):
         self._task, self._is_found = task, False
 
     def result(self) -> Coroutine[Any, Any, _Result]:
-        """Wait for the child's result or error. A timeout does not cancel the child."""
+        """Wait for the child to finish, and return its result or raise its error.
+
+        If you put a timeout around this call and it expires, the child continues.
+        """
         return cast("Coroutine[Any, Any, _Result]", awaited(partial(asyncio.shield, self._task)))
 
     def send(self, topic: str, value: Any = None) -> Awaitable[bool]:

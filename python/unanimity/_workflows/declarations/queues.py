@@ -20,12 +20,16 @@ _SECONDS_MAX = 100 * 365 * 86_400
 
 @dataclass(frozen=True)
 class Queue:
-    """Limits the runs or steps that name it, across all processes that share the journal.
+    """Limits how many runs or steps work at a time, across all processes that share the journal.
 
-    `max_running` limits how many are working, and `max_per_key` how many of one key are open.
-    `max_per_process` limits how many are working in one process; the others go to processes that
-    have capacity. `max_starts` limits how many start in any period of `per_seconds`. Keys take
-    turns.
+    Pass the queue as `queue=` to `workflow` or `step`. Its limits are:
+
+    - `max_running`: how many runs or steps may work at a time.
+    - `max_per_key`: how many with the same key, such as a tenant, may have begun and not finished.
+    - `max_per_process`: how many may work in one process. The rest go to other processes.
+    - `max_starts`: how many may start in any period of `per_seconds`.
+
+    If work is waiting for several keys, the queue starts one run or step for each key in turn.
 
     Examples:
         >>> from unanimity import durable

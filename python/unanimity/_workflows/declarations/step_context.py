@@ -24,10 +24,12 @@ _IN_THREADS = (
 
 @dataclass(frozen=True)
 class WorkflowInfo:
-    """The result of `durable.info()`. The last three fields are None in workflow code.
+    """The result of `durable.info()`.
 
-    `attempt` starts at 1, and counts interrupted attempts too. `checkpoint` is the last recorded
-    value that an earlier attempt passed to `heartbeat`. Outside a run, `workflow` is empty.
+    In the workflow function itself, `step`, `attempt` and `checkpoint` are None. `attempt` starts
+    at 1, and also counts attempts that a crash or a shutdown has interrupted. `checkpoint` is the
+    last recorded value that an earlier attempt passed to `heartbeat`. Outside a run, `workflow` is
+    empty.
 
     Examples:
         >>> from unanimity import durable

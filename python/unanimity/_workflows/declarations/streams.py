@@ -43,8 +43,9 @@ class StreamItem(Generic[_Value]):
     """A value in a stream. Positions start at 1.
 
     If a step has published it, `step` is the step's name, `call` the number of the call within the
-    run, and `attempt` the number of the attempt. A higher `attempt` of the same `call` means that
-    the earlier one was abandoned. All three are None for a value from the workflow function.
+    run, and `attempt` the number of the attempt. If a later item has the same `call` and a higher
+    `attempt`, the step was retried, and the earlier items come from an abandoned attempt. If the
+    workflow function itself has published the value, all three fields are None.
 
     Examples:
         >>> from unanimity import durable
