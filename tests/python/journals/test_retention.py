@@ -10,11 +10,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 
 from ledger import Ledger, request
 from operating.cli_journals import run as run_command
 from servers.journal_databases import journal_dsn
+from servers.lock_backends import lock_node
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from suite import ROOT
@@ -30,6 +32,7 @@ from unanimity import (
 )
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from user_code.staged_folder import Folder
+from waiting import until
 
 MakeService = Callable[..., CoordinationService]
 
@@ -352,3 +355,31 @@ def test_gc_from_the_shell_clears_the_stores_that_it_is_given(tmp_path: Path) ->
     assert done.returncode == 0, done.stderr
     # The id counts as new, so its step is executed instead of being skipped as a duplicate.
     assert asyncio.run(put("February")) == "February"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"finished_days": None, "retention_interval_seconds": 0.05},
+        {"retention_interval_seconds": 0.05},
+        pytest.param({}, marks=pytest.mark.long, id="long before the default interval"),
+    ],
+)
+async def test_retention_prunes_the_decisions_of_removed_coordinations(
+    settings: dict[str, Any], ledgers: dict[str, Ledger], postgres: PostgresCluster
+) -> None:
+    def ids() -> list[str]:
+        return [it for (it,) in database.execute("SELECT coordination_id FROM consensus_log")]
+
+    dsn, config = journal_dsn(postgres), {"retention": settings}
+    async with CoordinationService(ledgers, lock_node(), journal=dsn, config=config) as service:
+        kept = await _put(service, "a")
+        with psycopg.connect(dsn, autocommit=True) as database:
+            database.execute("UPDATE consensus_log SET applied_at = now() - interval '1 day'")
+            # These need several batches.
+            database.execute(
+                "INSERT INTO consensus_log (term_number, coordination_id, decision_type, "
+                "decision_data, proposed_by, applied_at) SELECT 1, 'removed-' || n, 'COMMIT', "
+                "'{}', 'me', now() - interval '1 day' FROM generate_series(1, 25000) n"
+            )
+            await until(lambda: ids() == [kept], seconds=150)

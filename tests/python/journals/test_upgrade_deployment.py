@@ -3,6 +3,7 @@
 Services, the leader and servers are killed, frozen and cut off.
 """
 
+import asyncio
 import itertools
 import json
 import os
@@ -24,6 +25,8 @@ from released import VERSION_0_3, released_python
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from servers.zookeeper_ensemble import ZooKeeperEnsemble
+from unanimity import ZooKeeperLockManager
+from waiting import until
 
 pytestmark = pytest.mark.long("upgrade")
 
@@ -31,6 +34,8 @@ NODES = "abc"
 # Longer than a ZooKeeper session and an election.
 FAULT_SECONDS = 7
 PATIENCE_SECONDS = 180
+# Each has two nodes. From 24 nodes on, the requests for an intent lock share their reads.
+CROWD = 13
 FAULTS = [
     *itertools.product(("kill", "freeze", "cut_off"), ("old", "new", "leader", "zookeeper")),
     ("kill", "postgres"),
@@ -43,6 +48,7 @@ class Deployment(ExitStack):
         self.folder, self.seed = folder, suite.seed()
         self.chance, self.lives = random.Random(self.seed), itertools.count()
         self.banks = [Bank(folder, it) for it in BANKS]
+        (folder / "audits").touch()
         self.postgres = self.enter_context(PostgresCluster())
         self.ensemble = self.enter_context(ZooKeeperEnsemble())
         self.network = self.enter_context(FaultProxy())
@@ -118,6 +124,17 @@ class Deployment(ExitStack):
     def acknowledged(self):
         return (self.folder / "acked").read_text().split("\n")[:-1]
 
+    def audits(self):
+        return list(map(json.loads, (self.folder / "audits").read_text().split("\n")[:-1]))
+
+    async def wait_for_crowd(self):
+        async def is_crowded():
+            infos = await locks.check_lock_status(BANKS[0])
+            return sum(it.state == "held" for it in infos) >= CROWD
+
+        async with ZooKeeperLockManager(self.settings["b"]["zookeeper"]) as locks:
+            await until(is_crowded, "a busy intent lock", PATIENCE_SECONDS)
+
     def wait_until(self, condition):
         deadline = time.monotonic() + PATIENCE_SECONDS
         while not condition():
@@ -125,9 +142,9 @@ class Deployment(ExitStack):
             assert is_sound and time.monotonic() < deadline, (self.folder / "log").read_text()
             time.sleep(0.1)
 
-    def check(self):
-        """Wait until every process has committed again, and audit what either bank had before."""
-        before = len(self.acknowledged())
+    def problems(self):
+        """Wait for an audit and for a commit of every process, and check what came before."""
+        before, audits_before = len(self.acknowledged()), len(self.audits())
 
         def have_all_committed():
             new = {it.partition(".")[0] for it in self.acknowledged()[before:]}
@@ -138,29 +155,54 @@ class Deployment(ExitStack):
                 bank.read()
             return [set(bank.applied) for bank in self.banks]
 
-        self.wait_until(have_all_committed)
+        self.wait_until(lambda: have_all_committed() and len(self.audits()) > audits_before)
+        audits = self.audits()
         ids = set(self.acknowledged()).union(*known())
         self.wait_until(lambda: all(ids <= it for it in known()))
-        for id in ids:
-            assert sum(bank.applied[id] for bank in self.banks) == 0, f"{id} has changed the total"
+        found = {
+            "total": [id for id in ids if sum(bank.applied[id] for bank in self.banks)],
+            "audit": [it for it in audits if it[0]],
+            "key token": [it for bank in self.banks for it in outdated_key_tokens(bank)],
+            "store token": [
+                (bank.store_name, *places[number])
+                for number, bank in enumerate(self.banks)
+                for _, places in audits
+                if not is_in_token_order(bank, *places[number])
+            ],
+        }
+        return {kind: cases for kind, cases in found.items() if cases}
+
+
+def outdated_key_tokens(bank):
+    """The transfers whose token does not exceed that of the account's previous one."""
+    last = {}
+    for id, (account, _, token) in bank.tokens.items():
+        if token <= last.get(account, 0):
+            yield id
+        last[account] = token
+
+
+def is_in_token_order(bank, token, applied_count):
+    """Whether an audit's token separates the intent locks of earlier and later transfers."""
+    intents = [it for _, it, _ in bank.tokens.values()]
+    earlier, later = intents[:applied_count], intents[applied_count:]
+    return all(it < token for it in earlier) and all(it > token for it in later)
 
 
 def test_transfers_keep_the_total_through_every_fault(tmp_path):
     with Deployment(tmp_path, "strong") as deployment:
-        deployment.check()
+        asyncio.run(deployment.wait_for_crowd())
+        assert not deployment.problems()
         faults = FAULTS * suite.sized(gate=1, long=1, release=4)
         for action, target in deployment.chance.sample(faults, len(faults)):
             print(action, target, flush=True)
             with getattr(deployment, action)(target):
                 time.sleep(FAULT_SECONDS)
-            deployment.check()
-        print(len(deployment.acknowledged()), "transfers")
+            assert not deployment.problems()
+        print(len(deployment.acknowledged()), "transfers,", len(deployment.audits()), "audits")
 
 
-def test_without_locks_the_total_changes(tmp_path):
-    with (
-        Deployment(tmp_path, "session") as deployment,
-        pytest.raises(AssertionError, match="has changed the total"),
-    ):
-        for _ in range(20):
-            deployment.check()
+def test_without_locks_every_check_fails(tmp_path):
+    with Deployment(tmp_path, "session") as deployment:
+        kinds = {"total", "audit", "key token", "store token"}
+        assert any(deployment.problems().keys() == kinds for _ in range(20))

@@ -13,15 +13,18 @@ from servers.journal_databases import journal_database
 from servers.lock_backends import fresh, lock_ensemble
 from servers.server_places import free_ports
 from unanimity import (
+    AbortResult,
+    CommitResult,
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
     MemoryStore,
     PostgresLockManager,
+    PrepareResult,
     RaftConsensusService,
     ZooKeeperLockManager,
 )
-from waiting import until
+from waiting import PATIENCE, until
 
 MANAGERS = ["postgres", "zookeeper"]
 SAGA = CoordinationType.SAGA_ORCHESTRATION
@@ -41,7 +44,7 @@ def deployment(request, postgres):
         return f"{dsn}?sslmode=disable", counter
 
     @asynccontextmanager
-    async def deploy(manager, **options):
+    async def deploy(manager, stores=None, **options):
         async with AsyncExitStack() as stack:
             database = journal_database(postgres)
             journal, journal_counter = counted_dsn(stack, database)
@@ -53,7 +56,7 @@ def deployment(request, postgres):
                 port, lock_counter = stack.enter_context(counted(server, ZooKeeperReader))
                 locks = ZooKeeperLockManager(f"127.0.0.1:{port}", f"/test/{fresh()}", 60_000)
             await stack.enter_async_context(locks)
-            stores = {name: MemoryStore() for name in STORES}
+            stores = stores or {name: MemoryStore() for name in STORES}
             service = CoordinationService(stores, journal=journal, lock_manager=locks, **options)
             await stack.enter_async_context(service)
             yield SimpleNamespace(
@@ -78,6 +81,7 @@ async def commit(service, keys, kind=CoordinationType.TWO_PHASE_COMMIT):
         CoordinationRequest(fresh(), kind, STORES, operations)
     )
     assert result.success, result
+    return result
 
 
 async def cost_of(work, *counters):
@@ -174,19 +178,74 @@ async def test_a_request_in_a_block_confirms_the_lock_with_its_guard(manager, de
     assert cost.statements <= {"postgres": 3, "zookeeper": 9}[manager]
 
 
-async def test_the_original_deployment_waits_for_four_round_trips(deployment, postgres, tmp_path):
-    """They are the locks, the begin record, the cluster's decision and the journal's copy."""
+class Store:
+    """A custom store that only reports its commits."""
+
+    def __init__(self, name, on_commit):
+        self.store_name, self._on_commit = name, on_commit
+
+    async def prepare_transaction(self, request):
+        return PrepareResult(self.store_name, "COMMIT")
+
+    async def commit_transaction(self, id):
+        self._on_commit()
+        return CommitResult(self.store_name, "SUCCESS")
+
+    async def abort_transaction(self, id):
+        return AbortResult(self.store_name, "SUCCESS")
+
+
+@pytest.fixture
+async def leader(tmp_path):
     peers = [f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
-    nodes = [RaftConsensusService(it, peers, data_dir=tmp_path / it) for it in "abc"]
-    await asyncio.gather(*(node.start() for node in nodes))
+    nodes = {it: RaftConsensusService(it, peers, data_dir=tmp_path / it) for it in "abc"}
     try:
-        async with deployment("zookeeper", consensus_service=nodes[0]) as it:
-            journal, keeper = await cost_of(
-                lambda: commit(it.service, ["a", "b"]), it.journal, it.server
-            )
+        await asyncio.gather(*(node.start() for node in nodes.values()))
+        await until(lambda: nodes["a"].leader_id, "a leader")
+        yield nodes[nodes["a"].leader_id]
     finally:
-        await asyncio.gather(*(node.close() for node in nodes))
-    # The caller waits neither for the release nor for the end record.
+        await asyncio.gather(*(node.close() for node in nodes.values()))
+
+
+async def test_the_original_deployment_sends_six_requests(deployment, postgres, leader):
+    async with deployment("zookeeper", consensus_service=leader) as it:
+        journal, keeper = await cost_of(
+            lambda: commit(it.service, ["a", "b"]), it.journal, it.server
+        )
     assert keeper.statements <= 3
     assert journal.statements <= 3
     assert postgres.query(it.database, "SELECT count(*) FROM consensus_log") == [["40"]]
+
+
+async def test_the_original_deployment_waits_for_four_round_trips(deployment, leader):
+    """They are the locks, the begin record, the cluster's decision and the journal's copy."""
+
+    def counts():
+        return it.server.counts.round_trips, it.journal.counts.round_trips
+
+    def on_commit():
+        """A caller that waits for a server after this point never returns."""
+        at_commit.append(counts())
+        it.server.responds.clear()
+        it.journal.responds.clear()
+
+    async def is_over(id):
+        record = await it.service.describe(id)
+        is_released = not await it.locks.list_locks()
+        return record.completed_at and is_released and leader.commit_index > index
+
+    stores, costs = {name: Store(name, on_commit) for name in STORES}, []
+    async with deployment("zookeeper", stores, consensus_service=leader) as it:
+        for _ in range(20):
+            before, index, at_commit = counts(), leader.commit_index, []
+            try:
+                result = await asyncio.wait_for(commit(it.service, ["a", "b"]), PATIENCE)
+            finally:
+                it.server.responds.set()
+                it.journal.responds.set()
+            await until(partial(is_over, result.coordination_id))
+            trips = [now - then for now, then in zip(at_commit[0], before, strict=True)]
+            costs.append([*trips, leader.commit_index - index])
+    # The cheapest transaction has no periodic work.
+    cheapest = min(costs, key=sum)
+    assert all(cheapest) and sum(cheapest) <= 4, costs

@@ -141,6 +141,9 @@ class Counter:
         self.counts = Counts()
         self._has_answered = True
         self._lock = threading.Lock()
+        self.responds = threading.Event()
+        """While this is cleared, the server's responses are held back."""
+        self.responds.set()
 
     def sent(self, messages: Iterator[tuple[int, int]]) -> None:
         """Count what a client sends."""
@@ -154,6 +157,7 @@ class Counter:
 
     def answered(self) -> None:
         """Note that the server has sent something."""
+        self.responds.wait()
         with self._lock:
             self._has_answered = True
 
