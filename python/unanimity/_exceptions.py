@@ -113,7 +113,9 @@ class ConfigError(UnanimityError, ValueError):
 
 
 class JournalError(UnanimityError):
-    """The journal cannot be opened, read or written. Nothing was acknowledged.
+    """The journal cannot be opened, read or written.
+
+    No write that has failed in this way was reported as successful.
 
     Examples:
         >>> service = CoordinationService({"stock": MemoryStore()}, journal="missing/journal.db")
@@ -428,7 +430,7 @@ class TransactionAborted(TransactionError):
 
 
 class TransactionFailed(TransactionError):
-    """A store contradicted the decision, and manual action is required.
+    """A store did not follow the decision to commit or abort, so an operator must intervene.
 
     Examples:
         >>> from unanimity.testing import faults
@@ -480,7 +482,9 @@ class DraftOutdated(UnanimityError):
 
 
 class RevertConflict(UnanimityError):
-    """Nothing was reverted, because of later changes to the (store, key) pairs in `keys`.
+    """Nothing was reverted, because some of the data has changed again since.
+
+    `keys` lists that data as (store, key) pairs.
 
     Examples:
         >>> RevertConflict().code

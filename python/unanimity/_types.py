@@ -92,10 +92,10 @@ class LockType(Enum):
     Attributes:
         EXCLUSIVE: For writing a resource. It excludes every other lock.
         SHARED: For reading a resource. It allows other `SHARED` and `INTENT_SHARED` locks.
-        INTENT_EXCLUSIVE: For a parent, such as a store, before you write one of its parts. It
-            allows only other intent locks.
-        INTENT_SHARED: For a parent, before you read one of its parts. It allows every lock except
-            `EXCLUSIVE`.
+        INTENT_EXCLUSIVE: Take this on a whole, such as a store, before you lock one of its parts
+            for writing. It allows only `INTENT_EXCLUSIVE` and `INTENT_SHARED` locks.
+        INTENT_SHARED: Take this on a whole before you lock one of its parts for reading. It allows
+            every lock except `EXCLUSIVE`.
 
     Examples:
         >>> async with LocalLockManager() as locks:

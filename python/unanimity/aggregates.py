@@ -354,15 +354,17 @@ def _check_writable(aggregate: object) -> None:
 class Aggregates(Generic[_Aggregate]):
     """Loads and saves the aggregates of one class, each as a stream in a service's journal.
 
-    `store` is the name of a store that implements `apply_event`. Each change waits until that store
-    has applied its events.
+    An aggregate is an object whose state is rebuilt from its events; see `event`. `store` is the
+    name of a store that implements `apply_event`. Each change waits until that store has applied
+    its events.
 
     With `snapshot_every=100`, an aggregate's attributes are saved every 100 events, and loading
     starts from the latest snapshot. When you change the attributes of the class, increment its
     `class_version`. Snapshots with a different version are ignored.
 
-    A class with the attribute `reads_streams_of = Account` can load the streams of `Account`, as
-    for a report. Its objects cannot be saved, and it uses no snapshots.
+    To build another kind of object, such as a report, from the events of the class `Account`, give
+    its class the attribute `reads_streams_of = Account`. Such objects cannot be saved, and never
+    use snapshots.
 
     Examples:
         >>> from unanimity.aggregates import Aggregates, event
@@ -424,7 +426,8 @@ class Aggregates(Generic[_Aggregate]):
         """Load an aggregate.
 
         Raises:
-            LookupError: The stream has no events, or belongs to an unrelated class of the service.
+            LookupError: The stream has no events, or it belongs to another of the service's
+                aggregate classes that is unrelated to this one.
         """
         aggregate, version = await self._from_snapshot(stream_id)
         page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
@@ -487,8 +490,8 @@ class Aggregates(Generic[_Aggregate]):
         Raises:
             TransactionAborted: Another writer has changed an aggregate since it was loaded. Load it
                 again, or use `change`.
-            InvalidUse: Two of the aggregates are modified copies of the same stream, or the class
-                of one declares `reads_streams_of`.
+            InvalidUse: You have loaded one aggregate twice, changed both copies, and passed both.
+                Or an aggregate's class has `reads_streams_of`, and so cannot be saved.
         """
         for aggregate in aggregates:
             _check_writable(aggregate)

@@ -218,8 +218,9 @@ class NativeStore(IStorageStore):
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Validate the operations, persist them without making them visible, and vote.
 
-        Fencing tokens are checked and recorded. A plain int is treated as the token of an exclusive
-        lock.
+        The store votes "ABORT" if one of the request's `fencing_tokens` shows that its lock has
+        been lost; see `PrepareRequest`. Otherwise it records the tokens. A token that is a plain
+        int counts as that of an exclusive lock.
         """
         answer: tuple[str, str | None] = await call_engine(
             self._native.prepare,
@@ -317,9 +318,9 @@ class SqlStore(ReadsRows, NativeStore):
         If your transaction commits, a service whose store has `serves_outbox=True` runs the request
         once. If it rolls back, nothing happens.
 
-        `connection` must be connected to this store's database. It is any connection that
+        `connection` must be connected to this store's database. It can be any connection that
         `Transaction.enlist` accepts, or one from a MySQL driver such as PyMySQL, aiomysql or
-        asyncmy. Raises `InvalidRequest` if no service could run the request.
+        asyncmy. Raises `InvalidRequest` if the request is invalid, so that no service could run it.
         """
         from ._stores.sql.outbox import write_intent
 
@@ -346,7 +347,7 @@ class SqlStore(ReadsRows, NativeStore):
 
 
 class MemoryStore(NativeStore):
-    """An in-memory key-value store with put, delete and check. Its data is not persisted.
+    """An in-memory key-value store. Supports put, delete and check. Its data is not persisted.
 
     Args:
         name: The name of the store in messages.
@@ -377,7 +378,10 @@ class MemoryStore(NativeStore):
         return await call_engine(self._native.get, key)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the committed keys in pages, unordered. Concurrent writes can cause duplicates."""
+        """Yield lists of the committed keys, in no particular order.
+
+        If the store changes meanwhile, a key can appear more than once.
+        """
         return _key_pages(self._native, prefix)
 
 
@@ -452,12 +456,13 @@ class SqliteStore(SqlStore, _OffersRows):
     Args:
         path: The database file, which is created if necessary.
         name: The name of the store in messages.
-        last_resource: Whether this store's commit serves as the decision. True means always,
-            and "auto" means only if no other store can decide. `CoordinationService.explain`
-            shows the choice.
-        foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
-            that a store created. In other files, SQLite's default applies, which is not to
-            enforce them. The setting is stored in the file.
+        last_resource: Whether this store commits without preparing, after the other stores have
+            prepared. Its commit then decides the transaction. With True, it always does. With
+            "auto", it does only if no other store in the transaction could have this role.
+            `CoordinationService.explain` shows which store is chosen.
+        foreign_keys: Whether foreign keys are enforced. By default, they are enforced if a
+            `SqliteStore` has created the file. Otherwise they are not, as is usual in SQLite. If
+            you pass a value, it is stored in the file.
         serves_outbox: Whether a service with this store runs the requests in the file's
             `unanimity_outbox` table. See `outbox`.
 
@@ -502,18 +507,20 @@ class SqliteStore(SqlStore, _OffersRows):
 class PostgresStore(SqlStore, _OffersRows):
     """An SQL store backed by a PostgreSQL database. Statements use `$1` placeholders.
 
-    It takes part through PREPARE TRANSACTION, or as the last resource through a plain COMMIT.
+    The store prepares its changes with PREPARE TRANSACTION. If it is the last resource (see
+    `last_resource`), it uses a plain COMMIT instead.
 
     Args:
         dsn: A URL, or a key=value connection string.
         name: The name of the store in messages.
         min_connections: The minimum size of the connection pool.
         max_connections: The maximum size of the connection pool.
-        last_resource: Whether this store's commit serves as the decision. True means always,
-            "auto" means only if no other store can decide, and None means only for an enlisted
-            connection. If `max_prepared_transactions` is 0 on the server, the store is always
-            the last resource, unless this is False. `CoordinationService.explain` shows the
-            choice.
+        last_resource: Whether this store commits without preparing, after the other stores have
+            prepared. Its commit then decides the transaction. With True, it always does. With
+            "auto", it does only if no other store in the transaction could have this role. With
+            None, it does only if you pass a connection to `Transaction.enlist`. If
+            `max_prepared_transactions` is 0 on the server, it always does, unless you pass False.
+            `CoordinationService.explain` shows which store is chosen.
         serves_outbox: Whether a service with this store runs the requests in the database's
             `unanimity_outbox` table. See `outbox`.
 
@@ -580,7 +587,8 @@ class PostgresStore(SqlStore, _OffersRows):
 class MySqlStore(SqlStore):
     """An SQL store backed by a MySQL or MariaDB database. Statements use `?` placeholders.
 
-    It takes part through XA transactions, or as the last resource through a plain COMMIT.
+    The store prepares its changes with XA transactions. If it is the last resource (see
+    `last_resource`), it uses a plain COMMIT instead.
 
     Args:
         dsn: A URL of the form mysql://user:password@host:port/database.
@@ -589,9 +597,10 @@ class MySqlStore(SqlStore):
         max_connections: The maximum size of the connection pool. A prepared transaction
             occupies its connection until it finishes, so this also limits how many
             coordinations can be prepared concurrently.
-        last_resource: Whether this store's commit serves as the decision. True means always,
-            and "auto" means only if no other store can decide. `CoordinationService.explain`
-            shows the choice.
+        last_resource: Whether this store commits without preparing, after the other stores have
+            prepared. Its commit then decides the transaction. With True, it always does. With
+            "auto", it does only if no other store in the transaction could have this role.
+            `CoordinationService.explain` shows which store is chosen.
         serves_outbox: Whether a service with this store runs the requests in the database's
             `unanimity_outbox` table. See `outbox`.
 
@@ -642,7 +651,7 @@ class RedisDurability:
     level: str
     """"always", "waited", "every_second", "system", "snapshots" or "unknown"."""
     is_durable: bool
-    """Whether votes and acknowledged changes are on the server's disk."""
+    """Whether a change is on the server's disk once it is reported as prepared or committed."""
     explanation: str
     """What the level means, and how to improve it."""
 
@@ -656,9 +665,10 @@ class RedisStore(NativeStore):
         url: A redis://, rediss://, redis+unix:// or redis+sentinel:// URL.
         name: The name of the store in messages.
         prefix: Prepended to every data key.
-        waits_for_disk: If the server fsyncs its append-only file once a second, wait for that
-            fsync before each response (using WAITAOF from Redis 7.2). If this is False, a
-            server crash can lose the most recent votes and commits.
+        waits_for_disk: Matters if the server fsyncs its append-only file once a second. With True,
+            the store waits for that fsync before it confirms a change. It uses WAITAOF, which
+            requires Redis 7.2. With False, a server crash can lose the most recently prepared and
+            committed changes.
 
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")
@@ -701,7 +711,10 @@ class RedisStore(NativeStore):
         return None if value is None else value.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the committed keys in pages, unordered. Concurrent writes can cause duplicates."""
+        """Yield lists of the committed keys, in no particular order.
+
+        If the store changes meanwhile, a key can appear more than once.
+        """
         return _key_pages(self._native, prefix)
 
     async def durability(self) -> RedisDurability:

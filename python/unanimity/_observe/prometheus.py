@@ -91,10 +91,10 @@ class Measured(Protocol):
 class PrometheusMetrics(IMetricsCollector):
     """Collects metrics in memory. `render()` and `serve()` expose them to Prometheus.
 
-    A service that is created without a collector has one of these as `service.metrics`. Several
-    services can share a collector, in which case their counts are summed, and your program can add
-    custom metrics. Once a metric has `max_label_sets` distinct sets of label values, further ones
-    are aggregated under the value "_other".
+    A service that is created without a collector has one of these as `service.metrics`. If several
+    services share a collector, their counts are summed. Your program can also add its own metrics.
+    Once a metric has `max_label_sets` distinct sets of label values, further ones are aggregated
+    under the value "_other".
 
     Examples:
         >>> metrics = PrometheusMetrics()
@@ -164,7 +164,11 @@ class PrometheusMetrics(IMetricsCollector):
             buckets.total += amount
 
     def describe(self, name: str, help: str, *, buckets: Iterable[float] | None = None) -> None:
-        """Set a metric's help text and, before its first use, a histogram's bucket upper bounds."""
+        """Set a metric's help text.
+
+        For a histogram, `buckets` sets the upper bounds of its buckets. You must set them before
+        you record its first value.
+        """
         checked_name(name)
         if not isinstance(help, str):
             raise TypeError(f"help must be a str, got {type(help).__name__}")

@@ -34,8 +34,8 @@ def database_store(
 ) -> blocking.PostgresStore | blocking.SqliteStore | blocking.MySqlStore:
     """Create a store for a database in Django's settings, for use with `atomic`.
 
-    `options` are passed to `PostgresStore`, `SqliteStore` or `MySqlStore`. `atomic` cannot commit
-    with a `MySqlStore`. During tests, the store uses the test database.
+    `options` are passed to `PostgresStore`, `SqliteStore` or `MySqlStore`. You cannot use `atomic`
+    with a MySQL database. During tests, the store uses the test database.
 
     Examples:
         >>> from unanimity.contrib.django import database_store

@@ -29,9 +29,11 @@ _Event = Any
 class CoordinationEventHandler:
     """Records metrics for coordination events, and sends alerts for those that need attention.
 
-    Subscribe it with `bus.subscribe("*", handler.handle_coordination_event)`. It calls
-    `increment_counter(name, labels=...)` and `record_histogram(name, seconds)` on the collector,
-    and `send_alert(severity=, title=, message=, details=)`, sync or async, on the alerting service.
+    Subscribe it with `bus.subscribe("*",
+    handler.handle_coordination_event)`. On the collector, it calls `increment_counter(name,
+    labels=...)` and `record_histogram(name,
+    seconds)`. On the alerting service, it calls `send_alert(severity=, title=, message=,
+    details=)`, which may be sync or async.
 
     If `coordination_service` uses the same collector, the handler leaves the counting to the
     service, so that nothing is counted twice. To count the events of other services in that

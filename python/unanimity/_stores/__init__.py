@@ -47,8 +47,9 @@ class PrepareRequest:
     """Asks a store to prepare its operations, so that it can commit them later.
 
     `fencing_tokens` maps each resource that the coordination has locked to the lock's fencing
-    token. Each token is an `int` with an extra `lock_type` attribute, such as "exclusive" or
-    "intent_exclusive". If you use only exclusive locks, you can ignore the attribute.
+    token, a number that increases with each grant of the lock. Each token is an `int` with an extra
+    `lock_type` attribute, such as "exclusive" or "intent_exclusive". If you use only exclusive
+    locks, you can ignore the attribute.
 
     A store can use the tokens to reject a coordination that has lost its lock without noticing.
     Before voting, durably record the highest token for each resource and lock type. Vote "ABORT" if
@@ -56,8 +57,8 @@ class PrepareRequest:
     `unanimity.stores` already do this.
 
     If the coordination is traced, `metadata` contains its W3C trace headers (`traceparent`,
-    `tracestate`), for stores in other processes. In this process, the span is already the current
-    span.
+    `tracestate`), for stores in other processes. A store in this process does not need them,
+    because it is called inside the coordination's span.
 
     Attributes:
         transaction_id: The coordination's id. The commit or abort has the same id.
@@ -310,17 +311,17 @@ class IStorageStore(ABC):
     """
 
     compensable_operations: Collection[str] = ()
-    """The operation types that `compensate_operation` can undo without a `compensation`.
+    """The operation types that `compensate_operation` can undo by itself.
 
-    A list, tuple or set, which is read when the service starts. Saga steps of these types do not
+    Set this to a list, tuple or set before the service starts. Saga steps of these types do not
     need a `compensation`.
     """
 
     compensation_types: Collection[str] | None = None
     """The types allowed in an operation's `compensation`, or None to allow any type.
 
-    A list, tuple or set, which is read when the service starts. A `Saga` that uses any other type
-    is rejected before it runs.
+    Set this to a list, tuple or set before the service starts. A `Saga` that uses any other type is
+    rejected before it runs.
     """
 
     @_missing
@@ -346,13 +347,14 @@ class IStorageStore(ABC):
         """Discard the prepared changes. Must be idempotent, and must accept an unknown id.
 
         Args:
-            transaction_id: The id from the `PrepareRequest`, which may not have arrived.
+            transaction_id: The transaction's id, as in its `PrepareRequest`. The store may never
+                have received that request.
         """
         raise self._not_implemented("abort_transaction")
 
     @_missing
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Durably execute one saga step, and return its result as plain JSON.
+        """Durably execute one saga step, and return its result.
 
         A repeated call with the same transaction id and operation id should have no effect, and
         should return the first result.

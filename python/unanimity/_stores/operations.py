@@ -93,7 +93,10 @@ class Operations:
     """
 
     fields: ClassVar[frozenset[str] | None] = None
-    """The fields that the store reads besides the common ones, or None if it accepts any."""
+    """The names of the operation fields that this store reads, or None if it accepts any field.
+
+    Fields that all stores have, such as "store" and "type", need not be listed.
+    """
 
     __slots__ = ("_add",)
 

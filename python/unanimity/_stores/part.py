@@ -10,9 +10,10 @@ from .._values.capture import snapshot
 class Part:
     """Data that `CoordinationService.protect` saves. Built-in stores create it with `part()`.
 
-    A custom store with `get` and the operations put and delete, such as a `StagedStore`, needs one
-    more method, sync or async: `read_part(**selection)` returns a dict of the selected keys and
-    their values.
+    To protect data in a custom store, create `Part(store, **selection)` yourself. The store needs a
+    `get` method and the operations put and delete, as a `StagedStore` has. It also needs a method
+    `read_part(**selection)`, sync or async, that returns a dict of the selected keys and their
+    values.
 
     Examples:
         >>> from unanimity.stores import Part

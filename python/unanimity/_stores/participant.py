@@ -85,9 +85,9 @@ class ParticipantOperation:
 class Participant(IStorageStore):
     """A store whose operations are Python functions, sync or async.
 
-    A function's return value, which must be plain JSON, becomes the operation's result. Later
-    operations find it in `request.context`. If the function returns an `OperationResult`, that is
-    used as is.
+    A function's return value becomes the operation's result. It can have any type that is allowed
+    in a request. Later operations find it in `request.context`. If the function returns an
+    `OperationResult`, that is used as is.
 
     If the function raises, the service cannot tell whether it had an effect, and calls it again.
     Write it so that a second call with the same `operation_id` has no effect. Raise `Permanent` to

@@ -36,8 +36,9 @@ def upcast(event_type: str, version: int) -> Callable[[_Upcaster], _Upcaster]:
     the next version. All readers then see the latest version: `read_stream`, `subscribe_events`,
     the `apply_event` method of stores, and `Aggregates`.
 
-    New events must have their version in the metadata, which `Aggregates` adds automatically.
-    Register the same functions in every process that reads events, before its service starts.
+    When you append a new event, put its version in its metadata, as "schema_version". `Aggregates`
+    does that automatically. Register the same functions in every process that reads events, before
+    its service starts.
 
     Examples:
         >>> from unanimity.aggregates import upcast

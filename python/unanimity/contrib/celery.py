@@ -202,10 +202,10 @@ def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> 
     """Send a task as soon as the connection's open transaction commits, and only if it does.
 
     `connection` is anything that `SqliteStore.outbox`, `PostgresStore.outbox` or
-    `MySqlStore.outbox` in `unanimity.sync` accepts. It can also be a saga, which needs no outbox:
-    in a `service.transaction(coordination_type=CoordinationType.SAGA_ORCHESTRATION)` block, the
-    task is sent after the operations that were added before it. For the other arguments, see
-    `task_request`. Returns Celery's AsyncResult.
+    `MySqlStore.outbox` in `unanimity.sync` accepts. You can also pass the transaction of a
+    `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`. That needs no
+    outbox: the task is sent after the operations that you have added before it. For the other
+    arguments, see `task_request`. Returns Celery's AsyncResult.
 
     Examples:
         >>> from unanimity.contrib.celery import send_after_commit
@@ -270,10 +270,10 @@ def attempt_id(task: Any) -> str:
 
 
 def serve_in_workers(service: sync.CoordinationService) -> None:
-    """Start the service in every process in which a Celery worker runs tasks, with any pool.
+    """Start the service in every process in which a Celery worker runs tasks.
 
-    Call it in the module that defines the application. If a database is unavailable at that time,
-    the service keeps trying in the background.
+    This works with all of Celery's pools. Call it in the module that defines the application. If a
+    database is unavailable when a worker starts, the service keeps trying in the background.
 
     Examples:
         >>> from unanimity import sync

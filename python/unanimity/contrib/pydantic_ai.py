@@ -25,10 +25,11 @@ class _Service(Protocol[_Sent]):
 
 
 def send_answer(service: _Service[_Sent], token: str, answer: object) -> _Sent:
-    """Send the answer for a resume token, from any process. Only the first answer counts.
+    """Answer an agent run that is waiting, for example for the approval of a tool call.
 
-    Like `service.send`, this returns False if the run has finished. With a blocking service, omit
-    the `await`.
+    `token` is the token that the run has passed to your `ask` function. You can answer from any
+    process. Only the first answer for a token is used. Like `service.send`, this returns False if
+    the run has finished. With a blocking service, omit the `await`.
 
     Examples:
         >>> from pydantic_ai import Agent

@@ -37,11 +37,15 @@ def service_lifespan(
     """Create the `lifespan` for an application that uses a service.
 
     `make_service` is called each time the application starts. The service is started before the
-    first request, and closed after the last one. While a store's server is unavailable,
-    transactions that need that store are aborted. If the service cannot start because of another
-    store error, or because its PostgreSQL journal is unreachable, it keeps retrying, and each use
-    raises the error until it succeeds. At shutdown, running steps get `drain_seconds` to finish
-    (default: `timeouts.drain_seconds`). You can nest this lifespan inside your own:
+    first request, and closed after the last one.
+
+    The application starts even if a store's server is unavailable. Transactions that need that
+    store are aborted until the server is back. If a store fails in another way, or a PostgreSQL
+    journal is unreachable, the service cannot start, and keeps trying. Until it has started, each
+    use of the service raises that error.
+
+    At shutdown, running steps get `drain_seconds` to finish (default: `timeouts.drain_seconds`).
+    You can nest this lifespan inside your own:
 
         @asynccontextmanager
         async def lifespan(app):

@@ -14,7 +14,7 @@ _Result = TypeVar("_Result")
 
 
 class Inspector(Blocking, async_class=_Inspector):
-    """Shows a deployment from outside. Synchronous version of `unanimity.Inspector`.
+    """Reads the state of a deployment. Synchronous version of `unanimity.Inspector`.
 
     Unlike the other synchronous classes, it also works in a notebook, whose cells run in an event
     loop.

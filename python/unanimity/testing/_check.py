@@ -55,7 +55,11 @@ class DutyResult:
     duty: str
     promise: str
     state: str
-    """"kept", "broken", "not there", "volatile" or "not run"."""
+    """One of "kept", "broken", "not there", "volatile" or "not run".
+
+    "not there" means that the store lacks the method or feature that the duty is about. "volatile"
+    means that the duty is about durability, and the store has `is_volatile` set.
+    """
     note: str = ""
     """An explanation of the state."""
     history: tuple[str, ...] = ()
@@ -151,15 +155,16 @@ def check_store(
     seed: int | None = None,
     call_seconds: float = 20.0,
 ) -> StoreReport:
-    """Check that a store meets all its duties. Raises DutyBroken if it violates one.
+    """Test a custom store against the rules that a store must follow, called its duties.
 
-    This function runs its own event loop. If a loop is already running, await `acheck_store`
-    instead.
+    Raises DutyBroken if the store violates a duty. This function runs its own event loop. If a loop
+    is already running, await `acheck_store` instead.
 
     Args:
-        make_store: An async or sync function that opens the store, on the same data each time, or
-            its name as "module:function". The crash tests run in child processes that import it by
-            name, so they are skipped for a nested function.
+        make_store: An async or sync function that opens the store. Each call must open the same
+            data. You can also pass its name, as "module:function". The crash tests run in child
+            processes, which import the function by name. If it is a nested function, they are
+            skipped.
         *arguments: The arguments for `make_store`, which must be JSON values or paths.
         words: Describes the store's operations.
         only: The names of the duties to check. Defaults to all of them.

@@ -34,8 +34,10 @@ def skip_time(service: Any, seconds: float) -> Any:
     Returns when every run is waiting again. Retry delays are skipped too, while steps and locks use
     real time. With a service from `unanimity.sync`, omit the `await`.
 
-    The clock does not wait for a step whose heartbeats have stopped for two real seconds, or that
-    takes so long in a run with a deadline. Their timeouts can therefore be tested.
+    Normally, the clock is not advanced while a step is running. There are two exceptions, so that
+    you can test timeouts. The clock advances if a step has sent heartbeats, and then none for two
+    real seconds. It also advances if a step has been running for two real seconds, and its run has
+    a deadline.
 
     Examples:
         >>> from unanimity import durable

@@ -137,8 +137,9 @@ class _Rule:
 class Faults:
     """Injects faults into store calls, and records the calls. Returned by `faults`.
 
-    In each method, `nth` is the first call that the fault applies to, counting from 1, and `times`
-    is the number of calls that it applies to, or None for all of them.
+    In each method, `point` names a call and a store, as in "prepare:stock". `nth` is the first such
+    call that the fault applies to, counting from 1. `times` is the number of calls that it applies
+    to, or None for all of them.
 
     Examples:
         >>> from unanimity.testing import faults
@@ -202,7 +203,11 @@ class Faults:
         nth: int = 1,
         times: int | None = 1,
     ) -> None:
-        """Fail without calling the store: return ABORT or FAILED, or raise an exception."""
+        """Make a call fail without reaching the store.
+
+        If `error` is an exception, the call raises it. If it is a string, the call returns "ABORT"
+        or "FAILED" with that message. The calls "list" and "apply" raise `StoreError` instead.
+        """
         if point.partition(":")[0] in ("list", "apply") and isinstance(error, str):
             error = StoreError(error)
         self._add(point, "fail", nth, times, error)
@@ -224,7 +229,7 @@ class Faults:
 
     @property
     def unreached(self) -> list[str]:
-        """The faults that never fired, and that the test therefore did not exercise."""
+        """The faults that were added, but that no call has triggered."""
         return [f"{rule.kind} {rule.point}" for rule in self._rules if not rule.fired]
 
     def _add_crash(self, point: str, kind: str, nth: int) -> None:
@@ -324,10 +329,13 @@ class FaultyStore:
 def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
     """Inject faults into a service that has not started yet, a mapping of stores, or one store.
 
-    A service uses the wrapped stores from the time it starts; after the block, they no longer
-    inject faults. For a mapping or a single store, pass `inject.stores` or `inject.store` to your
-    service. Stores with `last_resource=True` are not wrapped, so you cannot inject faults into
-    them. After an injected crash, recover with a service whose stores are also wrapped.
+    Use this as `with faults(target) as inject`. It wraps each store in an object that injects the
+    faults. If `target` is a service, the service uses the wrappers automatically. If it is a
+    mapping or a single store, pass `inject.stores` or `inject.store` to your service. When the
+    block ends, the wrappers stop injecting faults.
+
+    Stores with `last_resource=True` are not wrapped, so you cannot inject faults into them. If you
+    have injected a crash, also use `faults` for the service that recovers from it.
 
     Examples:
         >>> from unanimity.testing import faults

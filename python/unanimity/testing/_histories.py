@@ -59,14 +59,16 @@ def replay_histories(
 ) -> list[str]:
     """Replay the runs in a file from `unanimity export --histories`, and return their ids.
 
-    Raises `HistoryMismatch` with the call and the line if the code deviates from any of them.
-    Aborted runs are skipped, because their functions did not decide how they ended.
+    If the current code makes other calls than a recorded run did, this raises `HistoryMismatch`,
+    which names the call and its line. Aborted runs are skipped, because an abort ends a run without
+    resuming its function.
 
     Args:
         path: The file.
         workflows: The current definitions.
-        stores: The service's stores, which need not be reachable. They are needed only if a
-            transaction block names a store by an object whose own name differs.
+        stores: The service's stores, which need not be reachable. You need them only if a workflow
+            passes a store object to `tx.on`, and the service has that store under another name than
+            the object's own.
         ignore_others: Skip the runs of other workflows, instead of reporting them.
 
     Examples:

@@ -118,7 +118,11 @@ def replay(
     occurrences: int | None = 1,
     seconds: float = 120.0,
 ) -> ReplayReport:
-    """Kill a scenario at every crash point, recover, and check. Raises ReplayBroken on failure.
+    """Test that a program's data is correct after a crash, wherever the crash happens.
+
+    For each crash point, such as just before a store commits, this function runs `scenario` in a
+    new process, and kills the process at that point. It then starts the service again, lets it
+    recover, and calls `check`. If a check fails, it raises ReplayBroken.
 
     The three functions must be defined at module level. You can also pass their names, as
     "module:function".
@@ -128,10 +132,11 @@ def replay(
             and stores there.
         scenario: An async function that takes the service and does the work to be interrupted.
         check: An async function that takes the recovered service, and raises if the data is wrong.
-        points: The crash points. By default, they are discovered by running the scenario once, so
-            give coordinations fixed ids to keep the points of their steps the same in every run.
-        occurrences: How many occurrences of each point to crash at, starting from the first. None
-            crashes at every occurrence, such as at each record of a workflow.
+        points: The crash points. By default, they are found by running the scenario once. The name
+            of a step's point contains its coordination's id, so give your coordinations fixed ids.
+        occurrences: A scenario can pass the same point several times, for example at each record
+            that a workflow writes. With 2, a crash is tested at the first time and at the second.
+            With None, it is tested at every time.
         seconds: The timeout of each process.
 
     Examples:

@@ -37,10 +37,10 @@ async def read_value(store: Any, key: str) -> str | None:
 class StoreWords:
     """Describes a store's operations to the tests. The defaults fit the built-in key-value stores.
 
-    `put(key, value)` and `undo(key)` return operations, as JSON-serializable dicts. `undo` is the
-    compensation for a put on a key that had no value; set it to None if the store can undo a put
-    without one. `read(store, key)` returns the committed value as a string, or None, and may be
-    async. `bad(key)` returns an operation that the store must reject.
+    `put(key, value)` and `undo(key)` return operations, as JSON-serializable dicts. `undo` returns
+    the operation that undoes a put on a key that had no value. If the store can undo a put by
+    itself, set `undo` to None. `read(store, key)` returns the committed value as a string, or None,
+    and may be async. `bad(key)` returns an operation that the store must reject.
 
     Examples:
         >>> from unanimity.testing import StoreWords, acheck_store

@@ -73,9 +73,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     The node starts on first use. With `async with`, it is also closed on exit.
 
-    Nodes authenticate each other with one of `secret`, `secret_file` or `tls`. Files that are
-    replaced while the node is running are reloaded. Without authentication, only loopback addresses
-    are allowed, unless you pass `insecure=True`.
+    Nodes authenticate each other with one of `secret`, `secret_file` or `tls`. If you replace the
+    secret's file or the TLS files while the node is running, it reloads them. Without
+    authentication, only loopback addresses are allowed, unless you pass `insecure=True`.
 
     Args:
         node_id: This node's id, or its "host:port" if it has no explicit id.
@@ -98,7 +98,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             rejected, so clusters that share a network need different names.
         listen: The "host:port" to listen on, if it differs from the address that other nodes
             connect to.
-        insecure: Whether to trust every connection as a node.
+        insecure: Whether to allow non-loopback addresses without authentication. Anyone who can
+            connect is then trusted as a node.
 
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]
@@ -194,8 +195,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def close(self) -> None:
         """Stop the node, and close the log. Idempotent.
 
-        If a closed service is still running a step, the node stops once that step finishes.
-        Otherwise another node would repeat the step concurrently.
+        A service that uses this node may still be running a step after it was closed. The node then
+        stops only when that step has finished. If it stopped earlier, another node would run the
+        same step at the same time.
         """
         if self._closed:
             return
@@ -257,8 +259,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def add_node(self, node: str) -> None:
         """Add a node, given as "id=host:port". It becomes a voter once it has caught up.
 
-        You can call this on any node. Start the new node with a `cluster_nodes` that lists both the
-        new node and the current ones.
+        You can call this on any node. When you start the new node, list both it and the current
+        nodes in its `cluster_nodes`.
         """
         await self._call(self._native.add_node, checked_text(node, "node"))
 

@@ -107,7 +107,10 @@ class ParkedEvent:
     event: dict[str, Any]
     event_id: str
     group: str
-    """The group whose handler failed. A subscription without a group has a private one."""
+    """The group whose handler failed.
+
+    If you subscribed without a group, this is a name that the bus has generated.
+    """
     attempts: int
     error_message: str
     """The handler's last error."""

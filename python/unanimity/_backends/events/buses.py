@@ -103,9 +103,11 @@ class NativeEventBus(AsyncResource, IEventBus):
         """Call `handler` for every event of one type, or of all types ("*").
 
         An async handler runs on the calling event loop, and a sync handler runs in a thread. If the
-        handler raises or times out, the event is retried, and is parked after the last attempt. A
-        sync handler cannot be cancelled, so if it times out, the next attempt waits for that call
-        and uses its result.
+        handler raises or times out, the event is retried. After the last attempt, the event is
+        parked: it is set aside until you call `redrive`.
+
+        A sync handler cannot be cancelled. If it times out, the next attempt therefore does not
+        call it again, but waits for the running call, and uses its result.
 
         Args:
             event_type: The type of the events, or "*" for all types.
@@ -113,12 +115,16 @@ class NativeEventBus(AsyncResource, IEventBus):
             group: Subscriptions with the same group share the events, even across processes: each
                 event is handled by one of them. A durable bus stores each group's position, and a
                 new group starts at the oldest stored event.
-            attempts: The maximum number of calls for each event. Unless you pass it, calls that
-                meet an outage are not counted. `Permanent` parks the event immediately.
+            attempts: The maximum number of calls for each event. By default, a call does not count
+                if it fails because a server is unreachable or overloaded. If you pass `attempts`,
+                such calls count too. If the handler raises `Permanent`, the event is parked
+                immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: The timeout of each call.
-            ordered: With False, later events of a stream pass one whose handler meets an outage.
-                That event is parked, and is redriven automatically.
+            ordered: Matters if the handler fails because a server is unreachable or overloaded.
+                With True, the later events of the same stream wait while the event is retried. With
+                False, they continue. The failed event is then parked, and is delivered again
+                automatically.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -176,8 +182,8 @@ class NativeEventBus(AsyncResource, IEventBus):
 class InProcessEventBus(NativeEventBus):
     """An event bus for the tasks of one process. Events are neither persisted nor deduplicated.
 
-    At most `queue_size` events can be queued for each group. Publishing beyond that raises an
-    EventBusError that names the group.
+    At most `queue_size` events can be waiting for each group of subscriptions; see `subscribe`. If
+    a group's queue is full, publishing raises an EventBusError that names the group.
 
     Examples:
         >>> import asyncio
@@ -199,12 +205,13 @@ class InProcessEventBus(NativeEventBus):
 class JournalEventBus(NativeEventBus):
     """An event bus for the processes of one machine, in a file next to the journal.
 
-    It needs no server. `journal` is the same path that the service uses; the bus's file has that
-    name plus "-bus".
+    It needs no server. `journal` is the same path that the service uses; the bus uses a file with
+    "-bus" appended to that path.
 
-    An event is on disk by the time `publish_event` returns. It is deleted once every group has
-    handled it and it is an hour old. Until then, further events with the same id are ignored. If a
-    process dies, another member of each of its groups takes over immediately.
+    An event is on disk by the time `publish_event` returns. The bus keeps it for at least an hour,
+    and until every group of subscriptions has handled it. While it is kept, further events with the
+    same id are ignored. If a subscribing process dies, another process in the same group takes over
+    its events immediately.
 
     Examples:
         >>> async with JournalEventBus("shop.db") as bus:
@@ -227,9 +234,10 @@ class PostgresEventBus(NativeEventBus):
     """An event bus in a PostgreSQL database, shared by all processes that use that database.
 
     `dsn` is a URL or a string of key=value pairs. The tables are created if they do not exist. An
-    event is on the server's disk by the time `publish_event` returns. It is deleted once every
-    group has handled it and it is an hour old. Until then, further events with the same id are
-    ignored. If the server is unavailable, calls wait for it for up to `patience_seconds`.
+    event is on the server's disk by the time `publish_event` returns. The bus keeps it for at least
+    an hour, and until every group of subscriptions has handled it. While it is kept, further events
+    with the same id are ignored. If the server is unavailable, calls wait for it for up to
+    `patience_seconds`.
 
     Examples:
         >>> bus = PostgresEventBus("postgresql://app@localhost/shop")
@@ -264,7 +272,8 @@ class NatsEventBus(NativeEventBus):
         redelivery_seconds: How long a process may be unresponsive before its events are redelivered
             to another one.
         retention_seconds: How long the server keeps events.
-        duplicate_seconds: The period within which events with the same id are deduplicated.
+        duplicate_seconds: An event is ignored if one with the same id was published within this
+            many seconds.
 
     Examples:
         >>> bus = NatsEventBus("nats://localhost:4222")

@@ -50,8 +50,9 @@ class _Success(classmethod):  # type: ignore[type-arg]
 class LockAcquisitionResult:
     """The result of a lock request: the granted lock, or the reason why it was not granted.
 
-    `result.success` and `bool(result)` are true only if the lock was granted. To create such a
-    result, call `LockAcquisitionResult.success(lock_id, acquired_at)`.
+    `result.success` and `bool(result)` are true only if the lock was granted. In a custom lock
+    manager, create the result for a granted lock with `LockAcquisitionResult.success(lock_id,
+    acquired_at)`.
 
     Attributes:
         acquired: Whether the lock was granted.
@@ -164,9 +165,11 @@ class ActiveLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is still held: it was not lost or released, and its block is open.
+        """Whether the lock is still held.
 
-        This does not ask the server. A custom lock manager does not report a loss.
+        This becomes False when the lock is lost or released, or when its block ends. Reading it
+        does not contact the server. With a custom lock manager, it stays True even if the lock is
+        lost.
         """
         return self._is_held
 

@@ -20,9 +20,10 @@ __all__ = ["LocalLockManager", "PostgresLockManager", "ZooKeeperLockManager"]
 
 
 class LocalLockManager(NativeLockManager):
-    """Locks for the tasks of one process. The fastest lock manager; its locks end with the process.
+    """Locks for the tasks of one process.
 
-    A deadlock is detected immediately, by the request that would complete the cycle.
+    This is the fastest lock manager. Its locks end with the process. It detects a deadlock
+    immediately, when the request arrives that would cause it.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -41,9 +42,9 @@ class LocalLockManager(NativeLockManager):
 class PostgresLockManager(NativeLockManager):
     """Locks stored in a PostgreSQL database, shared by all processes that use that database.
 
-    `dsn` is a URL or a string of key=value pairs. A process loses its locks if it fails to renew
-    its session for `session_timeout_ms`. Deadlock detection runs when a request starts waiting, and
-    then every `detection_interval_seconds`. The tables are created if they do not exist.
+    `dsn` is a URL or a string of key=value pairs. If a process does not reach the database for
+    `session_timeout_ms`, it loses its locks. Deadlock detection runs when a request starts waiting,
+    and then every `detection_interval_seconds`. The tables are created if they do not exist.
 
     Examples:
         >>> locks = PostgresLockManager("postgresql://app@localhost/shop")

@@ -61,7 +61,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     _kind: ClassVar[str]
     """The kind's name in `python/bindings/src/locks/kinds.rs`."""
     detects_deadlocks = True
-    """Set to False before first use to disable detection: a deadlock then lasts until a timeout."""
+    """Whether the manager detects deadlocks.
+
+    To turn detection off, set this to False before you first use the manager. A deadlock then lasts
+    until one of its requests times out.
+    """
     _times: tuple[float, float] = (0.0, 0.0)
 
     def __init__(
@@ -236,11 +240,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         *,
         lease_seconds: float | None = None,
     ) -> list[ActiveLock]:
-        """Acquire several locks, all or none, and return them in the order of `wishes`.
+        """Acquire either all of several locks or none of them.
 
-        The locks are acquired in order of resource name, so two such calls cannot deadlock with
-        each other. On failure, raises LockTimeout, DeadlockDetected, LockLost or LockError, and
-        none of the locks is held.
+        `wishes` has a (resource_id, lock_type) pair for each lock, and the result has the locks in
+        the same order. They are acquired in order of resource name, so two such calls cannot
+        deadlock with each other. On failure, raises LockTimeout, DeadlockDetected, LockLost or
+        LockError, and none of the locks is held.
         """
         return await self._acquire_many(wishes, requester_id, timeout_seconds, lease_seconds)
 
@@ -310,11 +315,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     ) -> ActiveLock | None:
         """Downgrade a lock to a weaker mode, so that others can share the resource.
 
-        The requester holds the old or the new lock at all times. Returns the new lock, which has a
-        new id and fencing token but keeps the lease, or None if the lock is no longer held. An
-        ActiveLock from `lock()` is updated in place, so its block continues with the weaker lock.
-        If you pass a lock id, also pass `requester_id`. Cancelling this call does not prevent the
-        downgrade.
+        The resource is never unlocked in between. Returns the new lock, or None if the old one is
+        no longer held. The new lock has a new id and a new fencing token, and keeps the lease. If
+        you pass an ActiveLock from `lock()`, that object is updated, and its block continues with
+        the weaker lock. If you pass a lock id, also pass `requester_id`. Cancelling this call does
+        not prevent the downgrade.
         """
         self._attach_to_loop()
         held: ActiveLock | None = None
@@ -395,8 +400,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """Register `callback(lock_id, requester_id, seconds_left)` for a server outage.
 
         The callback is called for each held lock when the server stops responding. The lock remains
-        valid for `seconds_left`, and is then lost unless the server responds first (see
-        `on_resumed`). The callback runs as described for `on_lost`.
+        valid for `seconds_left`. If the server responds within that time, the callbacks of
+        `on_resumed` are called. Otherwise the lock is lost. The callback runs as described for
+        `on_lost`.
         """
         self._listeners.add("on_suspended", callback)
 

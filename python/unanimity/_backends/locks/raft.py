@@ -17,11 +17,14 @@ from .native import NativeLockManager
 class RaftLockManager(NativeLockManager):
     """Locks replicated across the nodes of a cluster, with no need for another server.
 
-    `raft` is this process's node; `start()` starts it as well. A process loses its locks if it
-    cannot reach a majority for the length of its session (three election timeouts, and at least 5
-    s). It detects the loss with its own clock, before another process can acquire them. A deadlock
-    across processes is detected by the request that would complete the cycle. Fencing tokens
-    increase with the cluster's log.
+    `raft` is this process's node, which `start()` also starts.
+
+    If a process cannot reach a majority of the nodes for three election timeouts, or for 5 seconds
+    if that is longer, it loses its locks. The process notices that by its own clock, before any
+    other process can acquire them.
+
+    A deadlock is detected when the request arrives that would cause it, even across processes.
+    Fencing tokens are derived from positions in the cluster's log, so they always increase.
 
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]

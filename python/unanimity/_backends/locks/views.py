@@ -39,10 +39,13 @@ class LockTable(list[LockInfo], Printed, Framed):
     """Why the list may be incomplete."""
 
     processes: Mapping[str, str] = MappingProxyType({})
-    """The host and process of each requester, unless its id contains them or they are unknown."""
+    """The host and process of each requester, by the requester's id.
+
+    A requester is omitted if its id already names them, or if they are unknown.
+    """
 
     def wants(self) -> dict[str, list[str]]:
-        """Return descriptions of the pending requests of each waiting requester."""
+        """Map each waiting requester to what it waits for, such as "shared on stock/lamp"."""
         wants: dict[str, list[str]] = {}
         for info in self:
             if info.state == "waiting":
@@ -93,7 +96,9 @@ _COLUMNS = (
 
 
 class WaitGraph(dict[str, list[str]], Drawn):
-    """A wait-for graph: a dict from each requester to its blockers, drawn with deadlocks marked.
+    """A dict that maps each waiting requester to the requesters that it is waiting for.
+
+    If you display it, it is drawn as a graph, with the deadlocks marked.
 
     Examples:
         >>> graph = WaitGraph({"ann": ["bob"], "bob": ["ann"]})
@@ -102,7 +107,10 @@ class WaitGraph(dict[str, list[str]], Drawn):
     """
 
     processes: Mapping[str, str] = MappingProxyType({})
-    """The host and process of each requester, unless its id contains them or they are unknown."""
+    """The host and process of each requester, by the requester's id.
+
+    A requester is omitted if its id already names them, or if they are unknown.
+    """
 
     def __init__(
         self,
@@ -114,7 +122,10 @@ class WaitGraph(dict[str, list[str]], Drawn):
         self.wants = {name: list(words) for name, words in (wants or {}).items()}
 
     def circles(self) -> list[list[str]]:
-        """Return the deadlocks: one shortest cycle from each strongly connected component."""
+        """Return the deadlocks, each as a cycle of requesters that wait for each other.
+
+        If several cycles are connected, only a shortest one of them is returned.
+        """
         return wait_circles(self)
 
     def to_dot(self) -> str:

@@ -38,9 +38,10 @@ class Comparison(Printed):
     """The result of `CoordinationService.compare`.
 
     `keys` is the number of ids in each store, and `counts` is the number of differences in each
-    store, by kind. `differences` lists the first differences found. `under_way` is the number of
-    ids that could not be compared, because they kept changing or belong to one of the coordinations
-    in `still_open`.
+    store, by kind. `differences` lists the first differences found. `still_open` lists the
+    coordinations that had not finished when the call stopped waiting for them. `under_way` is the
+    number of ids that could not be compared, either because one of those coordinations changes
+    them, or because they kept changing.
 
     Examples:
         >>> rows, cache = MemoryStore("rows"), MemoryStore("cache")
@@ -75,7 +76,7 @@ class Comparison(Printed):
         return self.is_same
 
     def add(self, difference: Difference, most: int) -> None:
-        """Count a difference, and list it unless `most` are already listed."""
+        """Count a difference, and append it to `differences` if that has fewer than `most`."""
         self.counts[difference.store][difference.kind] += 1
         self.repaired += bool(difference.is_repaired)
         if len(self.differences) < most:

@@ -93,9 +93,10 @@ class Erasure(Printed):
     `journal` is the number of coordinations removed from the journal. `events` is the number of
     events whose data was removed; they keep their positions in their streams. `conversations` is
     the number of LangGraph threads deleted. Each string in `left` describes a place that may still
-    hold the person's data, and what to do about it. `locations` has the names of the tables, keys
-    and records among them, for `checked=` and `confirmed=`. In a name, `{subject}` stands for the
-    subject. A service does not know about backups, so they are never listed.
+    hold the person's data, and what to do about it. If such a place is a table, a key or a record,
+    `locations` has a short name for it. After you have reviewed the place, pass that name to
+    `erase` in `checked` or `confirmed`. If a name would contain the subject, it has `{subject}` in
+    its place. A service does not know about backups, so they are never listed.
 
     Examples:
         >>> rows = SqliteStore("rows.db")
@@ -120,7 +121,11 @@ class Erasure(Printed):
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that is recorded as the person's is gone, and every match was reviewed."""
+        """Whether `left` is empty.
+
+        If so, all data that is recorded as the person's has been deleted, and no place in which the
+        subject was found still needs your review.
+        """
         return not self.left
 
     def _view(self) -> View:

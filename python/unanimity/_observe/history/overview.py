@@ -26,7 +26,10 @@ _Shown = TypeVar("_Shown", bound=Viewed)
 
 
 class Overview(Printed):
-    """Coordination counts by state, the coordinations active in this process, and the latest ones.
+    """A summary of the coordinations in the journal.
+
+    It has the number of coordinations in each state, those that are running in this process, and
+    the most recent ones.
 
     Examples:
         >>> service = memory_service(["stock"])

@@ -193,7 +193,10 @@ class CoordinationRecord(Drawn):
         return self.coordination_type is CoordinationType.SAGA_ORCHESTRATION
 
     def timeline(self) -> Timeline:
-        """Return the events in chronological order, as a list that renders one lane per store."""
+        """Return what happened in the coordination, in chronological order.
+
+        If you display the list, it is drawn with one lane for each store.
+        """
         return timeline_of(self)
 
     def _view(self) -> View:

@@ -40,9 +40,10 @@ class ProjectionRecord:
     """The progress of one store in applying the events.
 
     `position` is the global position of the last event that the store has applied. `error_message`
-    is the store's most recent error for the next event. If `parked_at_position` is that event's
-    position, the projection is waiting for `redrive("projection:<store_name>")`. If it is `None`,
-    this service keeps retrying until the store applies the event.
+    is the store's most recent error for the next event. If the service has given up on that event,
+    `parked_at_position` is the event's position, and the store receives no events until you call
+    `redrive("projection:<store_name>")`. If `parked_at_position` is None, the service keeps
+    retrying until the store applies the event.
 
     Examples:
         >>> class Balances:

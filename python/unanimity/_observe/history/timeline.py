@@ -44,7 +44,9 @@ class TimelineEntry:
 
 
 class Timeline(list[TimelineEntry], Drawn):
-    """A coordination's events in chronological order, as a list that renders one lane per store.
+    """A list of what happened in a coordination, in chronological order.
+
+    If you display it, it is drawn with one lane for each store.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -63,7 +65,7 @@ class Timeline(list[TimelineEntry], Drawn):
         self.lanes = lanes
 
     def table(self) -> Table:
-        """Return the entries as a table for a view."""
+        """Return the table that is shown when the timeline is displayed."""
         rows = [(entry.at, entry.store or "", entry.what) for entry in self]
         return Table("timeline", ("at", "store", "what"), rows)
 

@@ -39,11 +39,12 @@ _Result = TypeVar("_Result")
 
 
 class Inspector(ServiceInspection):
-    """Shows a deployment from outside, without stores, a node, or the privilege to write.
+    """Reads the state of a deployment from another process, such as a notebook.
 
-    `source` is the deployment's configuration (a `.yaml` or `.yml` file, a mapping or a
-    `CoordinationConfig`), or its journal (a file, a PostgreSQL address or a node's `data_dir`).
-    `overrides` replace settings, as in `CoordinationService.from_config`.
+    It needs no stores, no cluster node and no permission to write. `source` is the deployment's
+    configuration (a `.yaml` or `.yml` file, a mapping or a `CoordinationConfig`), or its journal (a
+    file, a PostgreSQL address or a node's `data_dir`). `overrides` replace settings, as in
+    `CoordinationService.from_config`.
 
     Each call connects and disconnects, so there is nothing to close.
 
@@ -97,7 +98,10 @@ class Inspector(ServiceInspection):
         return await self._read(lambda it: [make(row) for row in it.reader.history(chosen)])
 
     async def list_active_coordinations(self) -> list[str]:
-        """List the ids of the open coordinations of all processes, except suspended runs."""
+        """List the ids of the unfinished coordinations of all processes.
+
+        Workflow runs that were unloaded from memory during a long wait are not listed.
+        """
         records = await self._read(lambda it: open_coordinations(it.reader, ALL))
         return [record.coordination_id for record in records]
 
@@ -135,9 +139,9 @@ class Inspector(ServiceInspection):
         return await self._read(lambda it: it.runs(chosen, limit))
 
     async def queues(self) -> QueueList:
-        """List the queues with their loads and limits, sorted by name."""
+        """List the queues by name, each with its limits and its waiting and running work."""
         return await self._read(lambda it: find_queues(it.reader))
 
     async def schedules(self) -> ScheduleList:
-        """List the schedules with their next times, sorted by id."""
+        """List the schedules by id, each with the time at which it next starts a run."""
         return await self._read(lambda it: find_schedules(it.reader))

@@ -74,7 +74,8 @@ class ChromaStore(PointStore):
         client: The server's URL, a directory for an embedded database, or an existing client.
         collection: The name of the collection.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
 
     Examples:
         >>> texts = ChromaStore("chroma", "texts", staging="texts.db")
@@ -114,7 +115,10 @@ class ChromaStore(PointStore):
 
     @property
     def collection(self) -> Any:
-        """The client's collection object, which this creates. Write only in protected blocks."""
+        """The client's collection object. The collection is created if it does not exist.
+
+        Write with it only inside a `CoordinationService.protect` block.
+        """
         return self._client.get().get_or_create_collection(self._name)
 
     def _existing(self) -> Any:
@@ -307,7 +311,10 @@ class ChromaStore(PointStore):
             offset += len(keys)
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select points for `CoordinationService.protect`, with a dict like that of `nearest`."""
+        """Select the points that `CoordinationService.protect` saves.
+
+        `where` maps payload fields to the required value, or to a list of allowed values.
+        """
         return Part(self, where={} if where is None else where)
 
     def _collection_and_folder(self) -> tuple[str, str | None]:

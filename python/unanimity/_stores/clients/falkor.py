@@ -64,14 +64,16 @@ class FalkorStore(StagedDuties):
     `check` runs a read-only statement before the vote, and aborts the transaction if it returns no
     rows (or, with `exists=False`, if it returns any).
 
-    Concurrent transactions whose operations have the same `key` are mutually exclusive, so a
-    checked condition still holds at commit time.
+    Two transactions whose operations have the same `key` cannot be prepared at the same time. To
+    ensure that a checked condition still holds at commit time, give the same `key` to the check and
+    to every statement that could change its result.
 
     Args:
         client: The server's URL, or an existing `FalkorDB` client.
         graph: The name of the graph.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
 
     Examples:
         >>> people = FalkorStore("falkor://localhost:6379", "people", staging="people.db")

@@ -44,13 +44,15 @@ class LadybugStore(StagedDuties):
     `$name`. `check` runs a read-only statement on committed data before the vote, and aborts the
     transaction if it returns no rows (or, with `exists=False`, if it returns any).
 
-    Concurrent transactions whose operations have the same `key` are mutually exclusive, so a
-    checked condition still holds at commit time. Only one process can have the database open.
+    Two transactions whose operations have the same `key` cannot be prepared at the same time. To
+    ensure that a checked condition still holds at commit time, give the same `key` to the check and
+    to every statement that could change its result. Only one process can have the database open.
 
     Args:
         database: The path of the database file, or an open `ladybug.Database`.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
 
     Examples:
         >>> people = LadybugStore("people.lbug", staging="people.db")

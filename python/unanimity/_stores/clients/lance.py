@@ -53,12 +53,14 @@ class LanceStore(PointStore):
         path: The folder of the database.
         table: The name of the table.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
         distance: The metric of `nearest`.
         columns: Maps "key", "vector" and "payload" to column names. The defaults are `id`,
             `vector` and `payload`.
-        keep_versions_seconds: The age at which compaction removes old versions of the table.
-            The default is 30 seconds for a table that the store created, and otherwise 7 days.
+        keep_versions_seconds: How long old versions of the table are kept before compaction removes
+            them. If the store has created the table, the default is 30 seconds. Otherwise it is 7
+            days.
 
     Examples:
         >>> texts = LanceStore("lance", "texts", staging="texts.db")

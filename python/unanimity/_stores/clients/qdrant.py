@@ -74,15 +74,17 @@ class QdrantStore(PointStore):
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array, or
     a dict of named vectors.
 
-    A check compares the entire value. A collection with cosine distance normalizes its vectors, so
-    use `exists` in checks on such a collection.
+    A check operation compares the entire value. A collection with cosine distance normalizes its
+    vectors, so the stored vector can differ from the one that you wrote. In such a collection,
+    check only whether a key exists, with `exists`.
 
     Args:
         client: The server's URL, a directory for Qdrant's local mode (one process at a time),
             or an existing `QdrantClient`, for example one with an `api_key`.
         collection: The name of the collection, which you must create yourself.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
 
     Examples:
         >>> from qdrant_client import models
@@ -137,7 +139,10 @@ class QdrantStore(PointStore):
 
     @property
     def client(self) -> Any:
-        """The `QdrantClient`, for setup and queries. Write only in protected blocks."""
+        """The `QdrantClient`, for setup and queries.
+
+        Write with it only inside a `CoordinationService.protect` block.
+        """
         return self._client.get()
 
     def operations_for(  # type: ignore[override]  # put has a different signature
@@ -301,7 +306,10 @@ class QdrantStore(PointStore):
                 return
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select points for `CoordinationService.protect`, with a dict like that of `nearest`."""
+        """Select the points that `CoordinationService.protect` saves.
+
+        `where` maps payload fields to the required value, or to a list of allowed values.
+        """
         return Part(self, where={} if where is None else where)
 
     def _collection_name(self) -> str:

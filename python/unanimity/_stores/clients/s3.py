@@ -51,19 +51,20 @@ _Answer = TypeVar("_Answer")
 class S3Store(StagedStore):
     """An object store backed by a bucket in S3, MinIO or a compatible service.
 
-    Supports put, delete and check. A value is bytes or a str. A put with `file` instead of `value`
-    uploads a local file, whose content is then not stored in the journal. `content_type` is
-    optional.
+    Supports put, delete and check. A value is bytes or a str. To upload a local file, pass its path
+    to `put` as `file`, instead of a `value`. The file's content is then not stored in the journal.
+    A put can also have a `content_type`.
 
     Args:
         bucket: The name of the bucket.
         name: The name of the store in messages.
-        staging: The location of the staging area. See `StagedStore`.
+        staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
+            are committed. See `StagedStore`.
         prefix: Prepended to every key in the bucket.
         client: An existing boto3 client. By default, one is created from boto3's own settings.
-        keeps_copies: Whether a prepared put is also stored as a temporary object, so that it
-            survives on a server that removes incomplete uploads. By default, this is enabled
-            only for MinIO.
+        keeps_copies: The store prepares a put as an incomplete upload, which some servers remove
+            after a while. With True, it also stores the content as a temporary object, so that it
+            can still commit. By default, this is enabled only for MinIO.
 
     Examples:
         >>> invoices = S3Store("invoices", staging="invoices.db")

@@ -22,7 +22,9 @@ class ReadsRows:
     _native: _engine.NativeStore | _engine.RowSnapshot
 
     async def fetch(self, statement: str, parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
-        """Run a query on committed data. Returns a dict per row, with dates and the like as str.
+        """Run a query on committed data, and return a dict for each row.
+
+        Dates, decimals and UUIDs are returned as strings. To get Python types, use `fetch_typed`.
 
         Args:
             statement: The query. Its placeholders are `$1`, `$2` and so on in PostgreSQL, and `?`

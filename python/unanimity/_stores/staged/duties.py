@@ -191,9 +191,11 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._compensate, request)
 
     async def settle_held(self, transaction_id: str, outcome: str) -> None:
-        """Apply ("commit") or discard ("abort") changes that were rejected after the decision.
+        """Apply or discard committed changes that the store has failed to write.
 
-        Raises `InvalidRequest` if the store rejects them again.
+        If the store rejects a change after the decision to commit, the change is kept for an
+        operator. Pass "commit" to try the write again, or "abort" to discard the change. Raises
+        `InvalidRequest` if the store rejects it again.
         """
         if await in_thread(self._staging.state, transaction_id) != "held":
             return

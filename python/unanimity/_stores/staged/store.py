@@ -29,7 +29,8 @@ class StagedStore(StagedDuties):
     isolated. Each key's change is visible as soon as `write` returns, so a reader can see a
     partially applied commit.
 
-    `staging` is the location of the staging area. Each store needs its own. It is one of:
+    The class keeps prepared changes in a staging area until they are committed. Each store needs
+    its own area. `staging` is its location, and is one of:
 
     - A file path, on a disk that lasts as long as the store.
     - A PostgreSQL URL (`postgresql://...`). Processes on several machines can then use the store
@@ -109,9 +110,9 @@ class StagedStore(StagedDuties):
     def check_value(self, key: str, value: Any) -> Any:
         """Raise ValueError if `write` would not accept this value.
 
-        This is called before the vote, so an invalid value aborts the transaction. If `write`
-        rejects a change after the decision by raising ValueError or `Permanent`, the change is held
-        for an operator.
+        This is called before the vote, so an invalid value aborts the transaction. Once the
+        transaction has been decided, it is too late for that. If `write` then raises ValueError or
+        `Permanent`, the change waits for an operator.
         """
 
     def check_many(self, values: dict[str, Any]) -> Any:
@@ -127,14 +128,20 @@ class StagedStore(StagedDuties):
                 raise ValueError(f"invalid value for {key}: {error}") from None
 
     def load_staging(self) -> Any:
-        """Return the last saved text, or None if there is none. Used only if `staging` is None."""
+        """Return the text that was last passed to `save_staging`, or None if there is none.
+
+        This is called only if `staging` is None.
+        """
         raise ConfigError(
             f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
             "implement load_staging() and save_staging()"
         )
 
     def save_staging(self, text: str) -> Any:
-        """Save the text durably and atomically, replacing the previous one."""
+        """Save the staging area, given as one string, so that it replaces the previous one.
+
+        The write must be durable and atomic. This is called only if `staging` is None.
+        """
         completed(self.load_staging())
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:

@@ -46,16 +46,16 @@ def atomic(
 ) -> Any:
     """Atomically commit the block's ORM changes and the operations added to the transaction.
 
-    `service` defaults to the service from the settings. `using` is a database alias. `store` is the
-    service's store for that database, needed only if there are several. Other keyword arguments,
+    `service` defaults to the service from the settings. `using` is a database alias. If the service
+    has several stores for that database, pass the right one as `store`. Other keyword arguments,
     such as `coordination_id`, are passed to `CoordinationService.transaction`.
 
     Like Django's `atomic`, this also works as a decorator, with or without parentheses, and accepts
     a database alias as its first argument.
 
     It must be the outermost block; inside it, `django.db.transaction.atomic` creates savepoints as
-    usual. In a TestCase, which never commits, the ORM's part is a savepoint, while the other stores
-    do commit.
+    usual. A Django `TestCase` never commits. In such a test, the ORM's changes are therefore made
+    in a savepoint, while the other stores do commit.
 
     Examples:
         >>> from unanimity.contrib.django import atomic

@@ -48,7 +48,7 @@ _thread = LoopThread(THREAD_NAME)
 class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     """An event bus on a RabbitMQ server. Requires `pip install 'unanimity[rabbitmq]'`.
 
-    An event is deduplicated if its id matches one of the last 1,000 events in its partition.
+    An event is ignored if its id matches one of the last 1,000 events in its partition.
 
     Args:
         url: "amqp://user:password@host:5672/vhost". Use "amqps://" for TLS, and separate several
