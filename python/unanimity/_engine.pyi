@@ -557,7 +557,13 @@ def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
 
 # Returns NotImplemented if the plan does not cover the value.
 def run_plan(
-    value: Any, plan: Any, bytes_max: int | None = None, fallback: Any = None, /
+    value: Any,
+    plan: Any,
+    bytes_max: int | None = None,
+    fallback: Any = None,
+    /,
+    *,
+    is_private: bool = False,
 ) -> Any: ...
 
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key

@@ -17,7 +17,7 @@ use unanimity::model::value::{Entry, FLOATS_MIN, Text, Typed, Value};
 use crate::errors;
 use crate::once::{OnceCell, intern};
 use crate::values::budget::{Budget, LimitExceeded};
-use crate::values::{tagged, value_size};
+use crate::values::{long_lists, tagged, value_size};
 
 /// The maximum nesting depth of lists and dicts. Each level uses stack space in every thread that
 /// handles the value.
@@ -156,12 +156,7 @@ fn packed_list(list: &Bound<'_, PyList>) -> Option<Value> {
     if list.len() < FLOATS_MIN || !list.get_item(0).ok()?.is_exact_instance_of::<PyFloat>() {
         return None;
     }
-    // The items of a tuple can be borrowed, which saves two calls for each.
-    let (items, mut numbers) = (list.to_tuple(), Vec::with_capacity(list.len()));
-    for item in items.iter_borrowed() {
-        numbers.push(item.cast_exact::<PyFloat>().ok()?.value());
-    }
-    Value::packed_for_run(&numbers)
+    Value::packed_for_run(&long_lists::floats_of(list)?)
 }
 
 fn check_depth(depth: usize) -> Result<(), BadValue> {

@@ -2,6 +2,7 @@
 
 pub(super) mod budget;
 pub(super) mod convert;
+mod long_lists;
 pub(super) mod plan;
 pub(super) mod records;
 pub(super) mod request;

@@ -13,7 +13,7 @@ use unanimity::model::value::FLOATS_MIN;
 
 use crate::once::intern;
 use crate::values::convert::Class;
-use crate::values::tagged;
+use crate::values::{long_lists, tagged};
 
 // The first item of a rule, as in `plans.Action`.
 const KEEP: u8 = 0;
@@ -44,17 +44,19 @@ type Converted<'py> = PyResult<Option<Object<'py>>>;
 /// Returns the converted value, or `NotImplemented` if the plan does not cover it.
 ///
 /// `fallback` takes an uncovered part, its plan and the remaining bytes. It returns the converted
-/// part and its size, or None to decline the value.
+/// part and its size, or None to decline the value. With `is_private`, the caller gives up the
+/// value, whose long lists then need no copy.
 #[pyfunction]
-#[pyo3(signature = (value, plan, bytes_max = None, fallback = None, /))]
+#[pyo3(signature = (value, plan, bytes_max = None, fallback = None, /, *, is_private = false))]
 pub(crate) fn run_plan<'py>(
     value: &Bound<'py, PyAny>,
     plan: &Bound<'py, PyAny>,
     bytes_max: Option<usize>,
     fallback: Option<Py<PyAny>>,
+    is_private: bool,
 ) -> PyResult<Bound<'py, PyAny>> {
     let (py, bytes_max) = (value.py(), bytes_max.unwrap_or(usize::MAX));
-    let mut pass = Pass { bytes_max, bytes: ITEM_BYTES, fallback, ..Pass::default() };
+    let mut pass = Pass { bytes_max, bytes: ITEM_BYTES, fallback, is_private, ..Pass::default() };
     match pass.convert(value, plan) {
         Ok(Some(converted)) => Ok(converted),
         Err(error) if !error.is_instance_of::<PyException>(py) => Err(error),
@@ -74,6 +76,7 @@ struct Pass {
     fallback: Option<Py<PyAny>>,
     parts: usize,
     fallbacks: usize,
+    is_private: bool,
 }
 
 /// Returns the rule for a class or a tag. The plan compiles a missing one.
@@ -89,11 +92,10 @@ fn rule_of<'py>(plan: &Object<'py>, key: &Object<'py>) -> PyResult<Option<(u8, R
 
 /// Whether all items have one class, which their plan keeps.
 fn are_kept<'py>(list: &Bound<'py, PyList>, rule: &Rule<'py>) -> PyResult<bool> {
-    let class = list.get_item(0)?.get_type();
-    let is_kept = matches!(rule_of(&rule.get_item(1)?, class.as_any())?, Some((KEEP, _)));
-    // The items of a tuple can be borrowed, which saves two calls for each.
-    Ok(is_kept
-        && list.to_tuple().iter_borrowed().all(|it| it.get_type_ptr() == class.as_type_ptr()))
+    let first = list.get_item(0)?;
+    let is_kept =
+        matches!(rule_of(&rule.get_item(1)?, first.get_type().as_any())?, Some((KEEP, _)));
+    Ok(is_kept && long_lists::are_all_like(list, &first))
 }
 
 impl Pass {
@@ -173,17 +175,23 @@ impl Pass {
         if !self.fits(value, length) {
             return Ok(None);
         }
+        let (last, mut kept_class) = (rule.len() - 1, None);
+        if let Ok(list) = value.cast_exact::<PyList>()
+            && last == 1
+            && length >= FLOATS_MIN
+            && are_kept(list, rule)?
+        {
+            self.parts += 1;
+            // No Python code has run since the check.
+            let list = if self.is_private { list.clone() } else { list.get_slice(0, length) };
+            return Ok(Some(list.into_any()));
+        }
         // Only private copies are iterated, because Python code may change the original.
         let tuple = value.cast_exact::<PyTuple>().ok();
         let copy = match tuple {
             Some(tuple) => tuple.to_list(),
             None => value.cast::<PyList>()?.get_slice(0, length),
         };
-        let (last, mut kept_class) = (rule.len() - 1, None);
-        if last == 1 && length >= FLOATS_MIN && tuple.is_none() && are_kept(&copy, rule)? {
-            self.parts += 1;
-            return Ok(Some(copy.into_any()));
-        }
         for (index, item) in copy.iter().enumerate() {
             if kept_class == Some(item.get_type_ptr()) {
                 continue;
