@@ -47,8 +47,6 @@ use super::{Coordinator, NamedStore};
 
 const BATCH: usize = 64;
 const PAGE: usize = 200;
-/// The first round comes after the busy start, but early: a process may not live for an interval.
-const FIRST_WAIT: Duration = Duration::from_secs(60);
 /// A coordination that is younger than this when its end record is on disk cannot have been taken
 /// over, because a process's session lasts longer. Its end record is not read back, which keeps the
 /// common case cheap.
@@ -159,10 +157,9 @@ pub(crate) async fn run(core: Weak<Core>) {
     let Some(interval) = core.upgrade().map(|core| core.ports.options.retention_interval) else {
         return;
     };
-    let mut wait = interval.min(FIRST_WAIT);
     loop {
-        tokio::time::sleep(wait).await;
-        wait = interval;
+        // Delay the first round, because startup is already busy.
+        tokio::time::sleep(interval).await;
         let Some(live) = Core::running(&core) else { return };
         let (age, has_consensus) = (live.ports.options.retention, live.ports.consensus.is_some());
         let history = History::of(&live);

@@ -549,8 +549,7 @@ TABLE = (
     Key(
         "retention.retention_interval_seconds",
         _SECONDS,
-        "How often finished coordinations that are past their retention period are deleted. The "
-        "first round starts within a minute.",
+        "How often finished coordinations that are past their retention period are deleted.",
         3_600,
     ),
 )

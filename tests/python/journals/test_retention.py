@@ -362,7 +362,6 @@ def test_gc_from_the_shell_clears_the_stores_that_it_is_given(tmp_path: Path) ->
     [
         {"finished_days": None, "retention_interval_seconds": 0.05},
         {"retention_interval_seconds": 0.05},
-        pytest.param({}, marks=pytest.mark.long, id="long before the default interval"),
     ],
 )
 async def test_retention_prunes_the_decisions_of_removed_coordinations(
@@ -382,4 +381,4 @@ async def test_retention_prunes_the_decisions_of_removed_coordinations(
                 "decision_data, proposed_by, applied_at) SELECT 1, 'removed-' || n, 'COMMIT', "
                 "'{}', 'me', now() - interval '1 day' FROM generate_series(1, 25000) n"
             )
-            await until(lambda: ids() == [kept], seconds=150)
+            await until(lambda: ids() == [kept])
