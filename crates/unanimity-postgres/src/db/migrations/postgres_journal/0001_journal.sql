@@ -52,15 +52,15 @@ CREATE TABLE coordination_transactions (
     stores_summary JSON NOT NULL,
     steps_summary JSON NOT NULL,
 
-    CONSTRAINT valid_state CHECK (state IN (
-        'initiated', 'preparing', 'prepared', 'committing',
-        'committed', 'aborting', 'aborted', 'failed'
+    -- The server reads a check anew for each statement, and one array faster than a list of values.
+    CONSTRAINT valid_state CHECK (state = ANY (
+        '{initiated,preparing,prepared,committing,committed,aborting,aborted,failed}'::text[]
     )),
-    CONSTRAINT valid_coordination_type CHECK (coordination_type IN (
-        'two_phase_commit', 'saga_orchestration', 'saga_choreography',
-        'event_sourcing', 'eventual_consistency'
+    CONSTRAINT valid_coordination_type CHECK (coordination_type = ANY (
+        '{two_phase_commit,saga_orchestration,saga_choreography,
+        event_sourcing,eventual_consistency}'::text[]
     )),
-    CONSTRAINT valid_decision CHECK (decision IN ('COMMIT', 'ABORT'))
+    CONSTRAINT valid_decision CHECK (decision = ANY ('{COMMIT,ABORT}'::text[]))
 ) WITH (
     autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 20000,
     autovacuum_vacuum_cost_delay = 0
@@ -99,8 +99,8 @@ CREATE TABLE coordination_operations (
     completed_at TIMESTAMP WITH TIME ZONE,
 
     PRIMARY KEY (coordination_id, operation_id),
-    CONSTRAINT valid_operation_state CHECK (state IN (
-        'pending', 'executing', 'completed', 'failed', 'retrying', 'compensating', 'compensated'
+    CONSTRAINT valid_operation_state CHECK (state = ANY (
+        '{pending,executing,completed,failed,retrying,compensating,compensated}'::text[]
     ))
 ) WITH (
     autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 40000,

@@ -340,6 +340,8 @@ impl<'a> Batch<'a> {
             let few: [Parameter<'_>; 5] =
                 [&changed.ids, known, &changed.versions, &changed.updated, &changed.steps];
             let is_continued = self.has_only_runs && !self.has_new_state;
+            parts.has_single_rows =
+                [&self.begun.ids, &changed.ids, &self.records.ids].iter().all(|it| it.len() <= 1);
             parts.add(has_begins, &statement::BEGUN, &all[..24]);
             parts.add(has_changes && !is_continued, &statement::CHANGED, &all[24..39]);
             parts.add(has_changes && is_continued, &statement::CONTINUED, &few);

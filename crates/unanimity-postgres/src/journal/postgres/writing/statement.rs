@@ -15,7 +15,7 @@ use crate::db::postgres::{Statement, consensus_log};
 use crate::journal::postgres::error::{Connection, Result};
 
 /// The number of compositions that a connection keeps prepared.
-const PREPARED_MAX: usize = 64;
+const PREPARED_MAX: usize = 128;
 
 pub(crate) type Parameter<'a> = &'a (dyn ToSql + Sync);
 
@@ -26,15 +26,21 @@ pub(crate) struct Part {
     clause: &'static str,
     /// The expression for the SELECT list, or empty. `$!` reports a conflict.
     result: &'static str,
+    /// Whether [`Composition::has_single_rows`] applies to its arrays.
+    may_be_single: bool,
 }
 
 impl Part {
     const fn call(name: &'static str, result: &'static str) -> Self {
-        Self { name, clause: "", result }
+        Self { name, clause: "", result, may_be_single: false }
     }
 
     const fn clause(name: &'static str, clause: &'static str) -> Self {
-        Self { name, clause, result: "" }
+        Self { name, clause, result: "", may_be_single: false }
+    }
+
+    const fn possibly_single(self) -> Self {
+        Self { may_be_single: true, ..self }
     }
 }
 
@@ -73,6 +79,7 @@ pub(crate) const BEGUN: Part = Part {
          unnest($21::text[]), unnest($22::text[])::json, unnest($23::text[])::json, \
          unnest($24::text[])::json RETURNING 1",
     result: "(SELECT count(*) FROM begun)",
+    may_be_single: true,
 };
 
 pub(crate) const CHANGED: Part = Part {
@@ -91,6 +98,7 @@ pub(crate) const CHANGED: Part = Part {
              reason_code, reason_message, outcome, stores, steps) \
          WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
     result: "CASE WHEN (SELECT count(*) FROM changed) <> cardinality($1::text[]) THEN $! END",
+    may_be_single: true,
 };
 
 /// Like [`CHANGED`], for runs that only have new batches or messages.
@@ -103,6 +111,7 @@ pub(crate) const CONTINUED: Part = Part {
          AS s(id, known, version, updated, steps) \
          WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
     result: "CASE WHEN (SELECT count(*) FROM continued) <> cardinality($1::text[]) THEN $! END",
+    may_be_single: true,
 };
 
 pub(crate) const OPERATIONS: Part = Part::clause(
@@ -137,7 +146,8 @@ pub(crate) const RECORDS: Part = Part::clause(
     "INSERT INTO coordination_records (coordination_id, version, epoch, kind, recorded_at, body) \
      SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::int[]), unnest($4::text[]), \
      unnest($5::timestamptz[]), unnest($6::text[])",
-);
+)
+.possibly_single();
 
 pub(crate) const DECISIONS: Part = Part::clause("decisions", consensus_log::INSERT);
 
@@ -188,6 +198,9 @@ pub(crate) struct Composition<'a> {
     /// Each part, with the number of its parameters.
     parts: Vec<(&'static Part, usize)>,
     pub(crate) parameters: Vec<Parameter<'a>>,
+    /// Whether [`BEGUN`], [`CHANGED`], [`CONTINUED`] and [`RECORDS`] have one row each, if present.
+    /// Subscripts then replace `unnest`, which spares the server a join and a function per column.
+    pub(crate) has_single_rows: bool,
 }
 
 impl<'a> Composition<'a> {
@@ -208,7 +221,11 @@ impl<'a> Composition<'a> {
         let (mut clauses, mut results, mut before) = (Vec::new(), Vec::new(), 0);
         for (part, count) in &self.parts {
             if !part.clause.is_empty() {
-                clauses.push(format!("{} AS ({})", part.name, placed(part.clause, before, *count)));
+                let mut clause = placed(part.clause, before, *count);
+                if self.has_single_rows && part.may_be_single {
+                    clause = clause.replace("unnest(", "(").replace("[])", "[])[1]");
+                }
+                clauses.push(format!("{} AS ({clause})", part.name));
             }
             if !part.result.is_empty() {
                 results.push(placed(part.result, before, *count));
@@ -240,9 +257,12 @@ fn placed(sql: &str, before: usize, count: usize) -> String {
     text
 }
 
-/// The compositions that have been prepared on one connection, by the names of their parts.
+/// The compositions that have been prepared on one connection, by their shapes.
 #[derive(Default)]
-pub(crate) struct Prepared(Mutex<HashMap<Vec<&'static str>, Statement>>);
+pub(crate) struct Prepared(Mutex<HashMap<Shape, Statement>>);
+
+/// The names of a composition's parts, and whether it has single rows.
+type Shape = (Vec<&'static str>, bool);
 
 impl Prepared {
     pub(crate) async fn get(
@@ -250,8 +270,9 @@ impl Prepared {
         connection: &Connection,
         composition: &Composition<'_>,
     ) -> Result<Statement> {
-        let names: Vec<_> = composition.parts.iter().map(|(part, _)| part.name).collect();
-        if let Some(statement) = lock(&self.0).get(&names) {
+        let names = composition.parts.iter().map(|(part, _)| part.name).collect();
+        let shape: Shape = (names, composition.has_single_rows);
+        if let Some(statement) = lock(&self.0).get(&shape) {
             return Ok(statement.clone());
         }
         let statement = connection.prepare(&composition.sql()).await?;
@@ -259,7 +280,7 @@ impl Prepared {
         if all.len() >= PREPARED_MAX {
             all.clear();
         }
-        all.insert(names, statement.clone());
+        all.insert(shape, statement.clone());
         Ok(statement)
     }
 }
