@@ -32,9 +32,7 @@ from unanimity.stores import PostgresStore
 # The released statements, by the name of their version table.
 RELEASED = {
     "unanimity_schema": "tests/python/support/samples/locks-1.sql",
-    "unanimity_journal_schema": (
-        "crates/unanimity-postgres/src/db/migrations/postgres_journal/0001_journal.sql"
-    ),
+    "unanimity_journal_schema": "tests/python/support/samples/postgres-journal-1.sql",
     "unanimity_bus_schema": "tests/python/support/samples/postgres-bus-1.sql",
 }
 CHANGED = {"distributed_locks", "coordination_transactions", "bus_lines"}
