@@ -75,7 +75,8 @@ TABLE = (
         "database.connection_pool.min_connections",
         Kind("integer", 0, 10_000),
         "The number of journal connections that stay open while idle. At least two always stay "
-        "open, and only those unless a `connection_pool` key is set.",
+        "open. If you set no `connection_pool` key, the default does not apply, and only those two "
+        "stay open.",
         5,
     ),
     Key(
@@ -211,8 +212,8 @@ TABLE = (
         "performance.coordination_worker_threads",
         Kind("integer", 1, 1_024),
         "The maximum number of threads that run synchronous store methods. Steps and event "
-        "handlers use a separate pool of the same size. The engine also starts this many worker "
-        "threads, but at most two. For a service created with no `config` or with a plain "
+        "handlers use a separate pool of the same size. The Rust engine has two worker threads of "
+        "its own, or one if this is 1. For a service created with no `config` or with a plain "
         "mapping, the default is 16.",
         20,
     ),
@@ -388,9 +389,10 @@ TABLE = (
     Key(
         "journal",
         _ADDRESS,
-        "Where decisions are stored: a path, `memory:`, or `postgresql://...`. If not set, the "
-        "first of these that applies is used: the cluster, if there is one and `data_dir` is "
-        "set to a directory; `database.connection_string`; the cluster; `unanimity.db`.",
+        "Where decisions are stored: a path, `memory:`, or `postgresql://...`. If you do not set "
+        "this, and a cluster has `data_dir` set to a directory, the cluster stores the journal. "
+        "Otherwise `database.connection_string` is used, if it is set. Failing that, the cluster "
+        "stores the journal if there is one, and otherwise the file `unanimity.db` does.",
     ),
     Key(
         "journal_values_max_bytes",

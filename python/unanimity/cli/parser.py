@@ -389,7 +389,10 @@ def _add_queue(verbs: Verbs) -> None:
     ):
         queue.add_argument(name, type=count, metavar="N", help=f"override: {about}")
     queue.add_argument(
-        "--per-seconds", type=seconds, metavar="SECONDS", help="override: the period of the rate"
+        "--per-seconds",
+        type=seconds,
+        metavar="SECONDS",
+        help="override: the period of --max-starts",
     )
 
 
@@ -401,7 +404,7 @@ def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
         "import-7 --dry-run",
     )
     rerun.add_argument("run", metavar="RUN", help="the id of the finished run")
-    rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: from RUN)")
+    rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: based on RUN)")
     _add_answers(rerun)
     _add_flag(
         rerun,
@@ -427,11 +430,15 @@ def _add_answers(verb: argparse.ArgumentParser) -> None:
     verb.add_argument(
         "--from-step",
         metavar="STEP",
-        help="run this step again even if it has completed, and the calls that followed it",
+        help="run this step and the calls after it again, even if they have completed",
     )
     for name, about in (
-        ("--keep", "reuse this step's calls even with other arguments, or this topic's messages"),
-        ("--allow", "let this step's calls run early, change or be left out"),
+        (
+            "--keep",
+            "reuse this step's results even if its arguments have changed; for a topic, deliver "
+            "its messages again",
+        ),
+        ("--allow", "let the code omit this step, call it earlier, or change its arguments"),
     ):
         verb.add_argument(
             name, metavar="NAME", action="append", default=[], help=f"{about}; can be repeated"
@@ -443,7 +450,7 @@ def _add_run_filter(verb: argparse.ArgumentParser) -> None:
     verb.add_argument("--state", action="append", help="only runs in this state; can be repeated")
     _add_label(verb)
     for name, when in (("--since", "at or after"), ("--until", "before")):
-        about = f"only runs that finished, or if still open started, {when} this time"
+        about = f"only runs that finished {when} this time; for an open run, its start counts"
         verb.add_argument(name, metavar="TIME", help=about)
     _add_flag(verb, "--dry-run", "print how many runs would change, and change none")
 
