@@ -197,7 +197,7 @@ def workflow(
             separately.
         debounce_seconds: Delays each run by this long. If you start another run with the same key
             meanwhile, only the newer run is executed, and the delay begins again.
-        debounce_max_seconds: Limits the total delay. A run begins at most this long after the first
+        debounce_max_seconds: Limits the total delay. Debouncing ends this long after the first
             start, even if further starts keep arriving.
         replace: Whether starting a run cancels the unfinished run that has the same key.
         join: Whether a new run joins the unfinished run that has the same key, instead of being
