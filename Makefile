@@ -76,9 +76,9 @@ test:
 	@$(GATE_STAGES) test-python+test-rust
 
 # make test-integrations  the same for MySQL, Redis, NATS, S3, PgBouncer and the frameworks, on the same build
-test-integrations: $(VENV)/dev-ready
+test-integrations:
 	.ci/install gate
-	$(MAKE) python
+	$(MAKE) python $(VENV)/dev-ready
 	$(MAKE) --jobs=2 --no-print-directory build-rust-tests build-python-integrations
 	@$(GATE_STAGES) integrations-python+integrations-rust
 
@@ -87,10 +87,10 @@ test-long: export UNANIMITY_TEST_LONG := 1
 test-long: export PYTEST_TIMEOUT := 1800
 test-long: export UNANIMITY_TEST_ALL := $(ALL)
 test-long: export ROTATION := $(ROTATION)
-test-long: $(VENV)/dev-ready
+test-long:
 	@echo "ROTATION=$(ROTATION)"
 	.ci/install long
-	$(MAKE) build-tests
+	$(MAKE) $(VENV)/dev-ready build-tests
 	@$(STAGES) $(subst +,+long-,$(addprefix long-,$(PARTS)))
 
 # make test-costs       the gate's tests, and the processor time of each Python file and Rust test
