@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, durable
+from unanimity._workflows.declarations.streams import has_host
+from unanimity._workflows.worker import service_workflows
 from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
 from workflow_journals import NewService, on_one_journal, shows, until_suspended
@@ -160,6 +162,25 @@ async def test_a_send_does_not_read_the_arguments_of_its_run(
         finally:
             tracemalloc.stop()
     assert peak < len(document) / 2
+
+
+@pytest.mark.parametrize("on_journal", ["file", "postgres"], indirect=True)
+async def test_a_send_looks_for_a_host_only_if_its_run_has_one(
+    on_journal: NewService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[str] = []
+
+    async def noting(workflows: Any, run_id: str) -> bool:
+        asked.append(run_id)
+        return await has_host(workflows, run_id)
+
+    async with on_journal(workflows=[chat]) as worker:
+        await busy(worker, "a", "b")
+    monkeypatch.setattr(service_workflows, "has_host", noting)
+    async with on_journal(workflows=[]) as sender:
+        for run_id in ("first", "a", "first"):
+            assert await sender.send(run_id, "says", "hello")
+    assert asked == ["a"]
 
 
 @pytest.mark.parametrize("joins_again", [False, True])

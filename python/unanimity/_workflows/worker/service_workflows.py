@@ -562,6 +562,7 @@ class Workflows:
         await self.internals.ready()
         if topic in (CANCEL_TOPIC, RETRY_TOPIC):
             self.mistakes.forget(run_id)
+        joined_sends = self.runs.sends_to_joined_starts()
         try:
             if await is_older_release_running(self):
                 return await send_to_older_release(self, run_id, topic, value, message_id)
@@ -571,7 +572,8 @@ class Workflows:
                 raise
             message = f"there is no run '{run_id}'; start it before you send it messages"
             raise InvalidRequest(message, code=error.code) from None
-        if is_sent and topic not in (CANCEL_TOPIC, RETRY_TOPIC):
+        may_have_host = joined_sends is None or joined_sends != self.runs.sends_to_joined_starts()
+        if is_sent and may_have_host and topic not in (CANCEL_TOPIC, RETRY_TOPIC):
             try:
                 if host := await self._host_for(run_id, message_id):
                     await self.call(self.runs.send, host, message_id, topic, value)
