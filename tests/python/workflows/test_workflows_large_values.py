@@ -27,6 +27,8 @@ from unanimity import (
     durable,
 )
 from unanimity._observe.history.records import history_filter
+from unanimity.testing import memory_service
+from waiting import PATIENCE
 from workflow_journals import on_journal, quick_suspension, shows, until_suspended
 
 __all__ = ["on_journal", "quick_suspension"]
@@ -263,3 +265,33 @@ async def test_lists_and_states_decode_no_values(on_journal: Any, request: Any) 
         for id in ("run", "saga"):
             with pytest.raises(JournalError):
                 await service.describe(id)
+
+
+@pytest.mark.parametrize("last", [0.5, 1, True, None])
+async def test_changes_to_long_lists_reach_neither_the_other_side_nor_a_retry(last: Any) -> None:
+    original, seen = [n / 7 for n in range(200)] + [last], []
+    vector = list(original)
+
+    @durable.step
+    async def embed() -> list[list[Any]]:
+        return [vector, vector]
+
+    @durable.step
+    async def spoil(first: list[list[Any]], second: list[list[Any]]) -> None:
+        for it in (*first, *second):
+            seen.append(repr(it))
+            it.clear()
+        if len(seen) == 4:
+            raise durable.RetryAfter(0)
+
+    @durable.workflow
+    async def ingest() -> list[list[Any]]:
+        vectors = await embed()
+        await spoil(vectors, vectors)
+        vectors[0].clear()
+        return vectors
+
+    async with memory_service(workflows=[ingest]) as service:
+        result = await (await service.start_workflow(ingest)).result(PATIENCE)
+    assert repr(result) == repr([[], original])
+    assert seen == [repr(original)] * 8 and vector == original

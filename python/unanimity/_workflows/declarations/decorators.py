@@ -262,8 +262,8 @@ class Decorated(HasOwnAttributes):
         return self.shape.accepts(recorded, called)
 
     def result(self, recorded: Any) -> Any:
-        """Rebuild a recorded result for the workflow that made the call."""
-        return self.shape.result(recorded, stable_sets=True)
+        """Rebuild a recorded result for the workflow that made the call. It takes the record."""
+        return self.shape.result(recorded, stable_sets=True, is_private=True)
 
 
 class StepFunction(Decorated, Generic[_Parameters, _Result]):

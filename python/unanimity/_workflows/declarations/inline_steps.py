@@ -29,7 +29,7 @@ class _ClosureShape(Shape):
     """Called before each attempt."""
 
     def arguments(
-        self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
+        self, recorded: dict[str, Any], patched: object = None, *, is_private: bool = False
     ) -> tuple[list[Any], dict[str, Any]]:
         if self.check is not None:
             self.check()

@@ -222,16 +222,22 @@ class Shape:
         return named
 
     def arguments(
-        self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
+        self,
+        recorded: dict[str, Any],
+        patched: Callable[[str], bool] | None = None,
+        *,
+        is_private: bool = False,
     ) -> tuple[list[Any], dict[str, Any]]:
         """Rebuild recorded arguments for a call. New parameters get their defaults.
 
-        A run passes `patched` for the arguments of its own function, whose sets are sorted.
+        A run passes `patched` for the arguments of its own function, whose sets are sorted. With
+        `is_private`, the record is not used again, so the arguments may contain its lists.
         """
         if tuple(recorded) == self._simple and not self.has_forms:
             args, is_run = [], patched is not None
             for name, record in recorded.items():
-                if (value := run_plan(record, self._reading[name])) is NotImplemented:
+                value = run_plan(record, self._reading[name], is_private=is_private)
+                if value is NotImplemented:
                     value = WORKFLOWS.read(record, self._hints[name], name, stable_sets=is_run)
                 args.append(value)
             return args, {}
@@ -390,8 +396,9 @@ class Shape:
         hint = self._hints["return"]
         return WORKFLOWS.record(value, hint, f"the result of {name}()", "result", _RESULT_BYTES_MAX)
 
-    def result(self, recorded: Any, *, stable_sets: bool = False) -> Any:
-        """Rebuild a recorded result."""
-        if (value := run_plan(recorded, self._reading["return"])) is not NotImplemented:
+    def result(self, recorded: Any, *, stable_sets: bool = False, is_private: bool = False) -> Any:
+        """Rebuild a recorded result. For `is_private`, see `arguments`."""
+        value = run_plan(recorded, self._reading["return"], is_private=is_private)
+        if value is not NotImplemented:
             return value
         return WORKFLOWS.read(recorded, self._hints["return"], "result", stable_sets=stable_sets)

@@ -48,7 +48,9 @@ async def attempt_step(executor: CallExecutor, task: Task) -> None:
         )
     try:
         args, kwargs = (
-            ([], {}) if is_compensation else step.shape.arguments(executor.arguments_of(task))
+            ([], {})
+            if is_compensation
+            else step.shape.arguments(executor.arguments_of(task), is_private=True)
         )
     except InvalidRequest as problem:
         message = f"the arguments of {step.name}() cannot be read: {problem}"
