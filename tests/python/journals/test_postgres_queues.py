@@ -3,6 +3,8 @@
 import asyncio
 import json
 from collections import Counter
+from itertools import pairwise
+from statistics import quantiles
 from time import monotonic
 
 import psycopg
@@ -13,7 +15,7 @@ from servers.journal_databases import journal_database
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._engine import COMPACT_TOPIC
-from waiting import until
+from waiting import PATIENCE, until
 
 QUEUE = "unanimity.queue/work"
 OLDER_INSTANCE = "0123456789ab72756e31000000000000"
@@ -52,6 +54,11 @@ async def repeat(service, workflow, runs):
         assert await (await service.start_workflow(workflow, "a")).result() == "a"
 
 
+def transactions(server, database):
+    """The number of write transactions so far, including those that only notify."""
+    return int(server.query(database, "SELECT txid_snapshot_xmax(txid_current_snapshot())")[0][0])
+
+
 def tail_of(server, database):
     """The numbers of the queue's batches and messages that its row does not count."""
     ((summary, batches, messages),) = server.query(
@@ -69,16 +76,43 @@ def tail_of(server, database):
     ("workflow", "commits"), [(plain, 4), (queued, 6)], ids=["plain", "queued"]
 )
 async def test_commits_per_run_of_three_steps(postgres, database, workflow, commits):
-    def transactions():
-        sql = "SELECT txid_snapshot_xmax(txid_current_snapshot())"
-        return int(postgres.query(database, sql)[0][0])
-
     async with service_on(postgres, database) as service:
         await repeat(service, workflow, 3)
-        before = transactions()
+        before = transactions(postgres, database)
         await repeat(service, workflow, 15)
         # The fraction is for heartbeats.
-        assert (transactions() - before) // 15 == commits
+        assert (transactions(postgres, database) - before) // 15 == commits
+
+
+@durable.workflow(key="user", join=True)
+async def chat(user: str) -> None:
+    while True:
+        await step(await durable.receive("says"))
+
+
+@pytest.mark.parametrize(("is_apart", "most"), [(False, 12), (True, 21)], ids=["worker", "caller"])
+async def test_write_transactions_per_message_to_a_joined_run(postgres, database, is_apart, most):
+    dsn, counts = postgres.dsn(database), []
+    async with (
+        CoordinationService({}, journal=dsn, workflows=[chat]) as worker,
+        CoordinationService({}, journal=dsn, workflows=[]) as caller,
+    ):
+        service = caller if is_apart else worker
+        for number in range(25):
+            counts.append(transactions(postgres, database))
+            async with service.transaction() as tx:
+                tx.start_workflow(chat, "ann", id=f"m{number}")
+                tx.send(f"m{number}", "says", number)
+            if number:
+                await service.wait_for(f"m{number}", PATIENCE)
+    # Heartbeats and delays add to many messages on a busy machine, so take the lower quartile.
+    assert quantiles([after - before for before, after in pairwise(counts)])[0] <= most
+    sql = "SELECT body FROM workflow_records WHERE kind = 'history' AND body ~ '\"settled\"'"
+    batches = [json.loads(body) for (body,) in postgres.query(database, sql)]
+    assert len(batches) == 24
+    for batch in batches:
+        is_last = batch["status"]["state"] != "queued"
+        assert is_last or any("handled" not in it for it in batch["entries"]), "only a receipt"
 
 
 @pytest.mark.long
