@@ -35,9 +35,24 @@ pub use unanimity_ports::{base, cluster, config};
 
 /// The message for a server whose adapters are not part of this build.
 pub fn not_built(server: &str) -> String {
+    let feature = server.to_lowercase().replace("postgresql", "postgres");
     format!(
         "this build of unanimity does not support {server}; install the complete package with \
-         `pip install .` or `make python`, or in Rust, enable the feature `{}`",
-        server.to_lowercase()
+         `pip install .` or `make python`, or in Rust, enable the feature `{feature}`"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_missing_server_names_a_feature_that_exists() {
+        for server in ["PostgreSQL", "Raft", "Redis", "MySQL", "NATS", "ZooKeeper"] {
+            let message = super::not_built(server);
+            let feature = message.rsplit('`').nth(1).unwrap();
+            assert!(
+                include_str!("../Cargo.toml").contains(&format!("\n{feature} = [")),
+                "{message}"
+            );
+        }
+    }
 }
