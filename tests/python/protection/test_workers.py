@@ -1,4 +1,4 @@
-"""A restore undoes no commit that a shared task or thread may have made for another request."""
+"""A restore undoes the commits of a block's own workers, but not those of a pool's other users."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -10,9 +10,8 @@ from threading import Event, Thread
 
 import pytest
 
-from unanimity import CoordinationService, StoreError, sync
+from unanimity import CoordinationService, sync
 from unanimity._coordination.internals import Internals
-from unanimity._coordination.protection import membership
 from unanimity.stores import FileStore, Part
 from waiting import eventually
 
@@ -27,11 +26,6 @@ class Failure(Exception):
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("files/a").mkdir(parents=True)
-
-
-@pytest.fixture
-def impatient(monkeypatch):
-    monkeypatch.setattr(membership, "_ENDING_SECONDS", 0)
 
 
 @pytest.fixture
@@ -55,10 +49,6 @@ async def in_block(service, key):
         Path("files", key).touch()
 
 
-async def in_task(service, key):
-    await asyncio.gather(commit(service, key))
-
-
 async def in_thread(service, key):
     await asyncio.to_thread(write, service.blocking, key)
 
@@ -69,68 +59,96 @@ async def serve(service, jobs, work=commit):
         jobs.task_done()
 
 
-@pytest.mark.parametrize("work", [commit, in_block, in_task, in_thread])
-async def test_a_block_is_parked_if_a_task_that_outlives_it_has_committed(work, impatient):
+@pytest.mark.parametrize("work", [commit, in_block, in_thread])
+async def test_a_block_is_restored_although_its_task_outlives_it(work):
     jobs = asyncio.Queue()
-    async with CoordinationService({"files": FileStore("files")}) as service:
-        with pytest.raises(StoreError) as caught:
-            async with service.protect("block", PART):
-                worker = asyncio.create_task(serve(service, jobs, work))
-                jobs.put_nowait("a/other")
-                await jobs.join()
-                raise Failure
-        worker.cancel()
-        assert caught.value.code == "store.not_restored"
-        await service.recover()
-        assert Path("files/a/other").exists()
-        await service.resolve(caught.value.coordination_id, "abort", "it was the block's own")
-        assert not Path("files/a/other").exists()
-
-
-@pytest.mark.parametrize("end", ["is cancelled", "finishes", "writes elsewhere"])
-async def test_a_block_is_restored_despite_its_own_tasks(end, request):
-    async def finish():
-        await commit(service, await jobs.get())
-        jobs.task_done()
-        await commit(service, "a/late")
-
-    jobs = asyncio.Queue()
-    if end == "writes elsewhere":
-        request.getfixturevalue("impatient")
     async with CoordinationService({"files": FileStore("files")}) as service:
         with pytest.raises(Failure):
             async with service.protect("block", PART):
-                await commit(service, "a/own")
-                task = asyncio.create_task(finish() if end == "finishes" else serve(service, jobs))
-                jobs.put_nowait("b/1" if end == "writes elsewhere" else "a/1")
+                worker = asyncio.create_task(serve(service, jobs, work))
+                jobs.put_nowait("a/own")
                 await jobs.join()
-                if end == "is cancelled":
-                    task.cancel()
+                assert Path("files/a/own").exists()
                 raise Failure
-        task.cancel()
-    assert not [*Path("files/a").iterdir()]
+        worker.cancel()
+    assert not Path("files/a/own").exists()
 
 
-def test_a_block_is_parked_if_a_thread_that_outlives_it_has_committed(blocking, impatient):
-    def serve():
-        while (key := jobs.get()) is not None:
-            write(blocking, key)
-            jobs.task_done()
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="nothing shows whom a worker serves")
+async def test_a_restore_keeps_what_the_task_of_a_block_has_committed_for_another_request():
+    async def request():
+        await has_begun.wait()
+        jobs.put_nowait("a/other")
+        await jobs.join()
 
-    jobs = Queue()
-    try:
-        with pytest.raises(StoreError) as caught, blocking.protect("block", PART):
-            Thread(target=serve).start()
-            jobs.put("a/other")
-            jobs.join()
-            raise Failure
-    finally:
-        jobs.put(None)
-    assert caught.value.code == "store.not_restored" and Path("files/a/other").exists()
+    jobs, has_begun, other = asyncio.Queue(), asyncio.Event(), asyncio.create_task(request())
+    async with CoordinationService({"files": FileStore("files")}) as service:
+        with suppress(Failure):
+            async with service.protect("block", PART):
+                worker = asyncio.create_task(serve(service, jobs))
+                has_begun.set()
+                await other
+                raise Failure
+        worker.cancel()
+    assert Path("files/a/other").exists()
+
+
+class Writer(Thread):
+    """The background writer of a library."""
+
+    def __init__(self, service):
+        super().__init__(daemon=True)
+        self.service, self.jobs = service, Queue()
+        self.start()
+
+    def run(self):
+        while (key := self.jobs.get()) is not None:
+            try:
+                write(self.service, key)
+            finally:
+                self.jobs.task_done()
+
+    def flush(self, key):
+        self.jobs.put(key)
+        self.jobs.join()
+        assert Path("files", key).exists()
+
+    def close(self):
+        self.jobs.put(None)
+        self.join()
+
+
+def test_a_block_is_restored_although_its_thread_outlives_it(blocking):
+    with pytest.raises(Failure), blocking.protect("block", PART):
+        (writer := Writer(blocking)).flush("a/own")
+        raise Failure
+    writer.close()
+    assert not Path("files/a/own").exists()
+
+
+async def test_an_async_block_can_wait_for_the_queue_of_its_thread():
+    async with CoordinationService({"files": FileStore("files")}) as service:
+        with pytest.raises(Failure):
+            async with service.protect("block", PART):
+                writer = Writer(service.blocking)
+                await asyncio.to_thread(writer.flush, "a/own")
+                raise Failure
+        writer.close()
+    assert not Path("files/a/own").exists()
+
+
+def test_a_block_is_restored_after_it_has_joined_an_older_thread(blocking):
+    writer = Writer(blocking)
+    with pytest.raises(Failure), blocking.protect("block", PART):
+        writer.jobs.put("a/own")
+        writer.close()
+        assert Path("files/a/own").exists()
+        raise Failure
+    assert not Path("files/a/own").exists()
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
-def test_a_pool_that_starts_in_a_block_keeps_its_requests_apart(kind, blocking, impatient):
+def test_a_pool_that_starts_in_a_block_keeps_its_requests_apart(kind, blocking):
     def request():
         has_begun.wait()
         list(pools[0].map(lambda key: write(blocking, key), ["a/other"]))
@@ -150,14 +168,3 @@ def test_a_pool_that_starts_in_a_block_keeps_its_requests_apart(kind, blocking, 
     with pools[0]:
         other.join()
     assert [it.name for it in Path("files/a").iterdir()] == ["other"]
-
-
-def test_a_block_is_parked_if_it_has_awaited_a_commit_that_it_did_not_start(blocking):
-    has_begun = Event()
-    with ThreadPoolExecutor(1) as pool:
-        other = pool.submit(lambda: has_begun.wait() and write(blocking, "a/other"))
-        with pytest.raises(StoreError) as caught, blocking.protect("block", PART):
-            has_begun.set()
-            other.result()
-            raise Failure
-    assert caught.value.code == "store.not_restored" and Path("files/a/other").exists()

@@ -1,7 +1,6 @@
 """Guesses what a thread or a task is waiting for, from stack frames and asyncio's callbacks.
 
-Invariant: these guesses may end a wait at the gate, or park a block. They never decide what a
-restore undoes.
+These guesses end waits at the gate that might otherwise be mutual.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from collections.abc import Iterable, Iterator
 from concurrent import futures
 from concurrent.futures.thread import _WorkItem
 from contextlib import suppress
-from contextvars import Context, copy_context
 from types import FrameType
 from typing import Any
 
@@ -110,22 +108,15 @@ def is_idle(task: object) -> bool:
     return False
 
 
-def work_of_caller() -> set[object]:
-    """Return the future of the function that the calling thread is running for a pool, if any."""
-    frame = sys._current_frames().get(calling_thread())
-    return _Activity(None, frame).work
-
-
-def awaiting_futures(*ends: object) -> dict[object, Context]:
-    """Return these tasks or futures and all that their end would wake, with their contexts."""
-    found: dict[object, Context] = {}
-    reached = [(it, copy_context()) for it in ends]
+def awaiting_futures(end: object) -> set[object]:
+    """Return a task or a future, and all that its end would wake."""
+    found: set[object] = set()
+    reached = [end]
     while reached:
-        future, context = reached.pop()
-        if asyncio.isfuture(future) and future not in found:
-            found[future] = context
-            for callback, its_context in getattr(future, "_callbacks", None) or ():
-                reached += [(it, its_context) for it in _woken_by(callback)]
+        if asyncio.isfuture(future := reached.pop()) and future not in found:
+            found.add(future)
+            for callback, _ in getattr(future, "_callbacks", None) or ():
+                reached += _woken_by(callback)
     return found
 
 

@@ -25,7 +25,6 @@ from ..._runtime.attempt import noting_threads
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.gathers import Gathers, gathers_of_block
-from ..._runtime.loop_thread import is_loop_running_here
 from ..._stores.part import Part
 from ..._stores.sql.outbox import BEFORE_WRITE
 from ..internals import Internals
@@ -124,16 +123,8 @@ class Block:
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Surround the body, so that the work which it starts belongs to the block."""
-        self._note_task()
-        try:
-            with noting_threads(self.note_thread), self._member:
-                yield
-        finally:
-            self._note_task()
-
-    def _note_task(self) -> None:
-        if is_loop_running_here() and (task := asyncio.current_task()) is not None:
-            self._member.tasks.add(task)
+        with noting_threads(self.note_thread), self._member:
+            yield
 
     async def await_turn(self) -> None:
         """Wait until the parts are free, and renew `lock` for the remaining time."""
@@ -189,8 +180,6 @@ class Block:
         await gate.await_requests(turn.entry, turn.patience)
         for block, run in turn.runs.items():
             await gate.ledger(block).add_request(run, [UNSURE], run)
-        for outer in turn.blocks:
-            await turn.note_origin(outer.id, None)
 
     async def _take_claim(self, patience: Patience) -> None:
         """Wait until no erasure is running, and the name has no open block."""
@@ -337,7 +326,6 @@ class Block:
             lent.withdraw()
         restore = Restore(self._gate, self._slot, record)
         if record is self._record and self._turn is not None:
-            await self._member.await_workers()
-            await restore.run_for(self._turn.entry, self._parts, self._member)
+            await restore.run_for(self._turn.entry, self._parts)
         else:
             await restore.run()

@@ -42,14 +42,7 @@ from ..transactions.retry_loop import Backoff
 from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names
 from .files import OWN_FOLDER, identity_of_folder
 from .ledger import Ledger, refusal_of_undone
-from .membership import (
-    Holder,
-    Member,
-    is_in_block,
-    members_around,
-    members_waiting,
-    starting_blocks,
-)
+from .membership import Holder, Member, is_in_block, members_around, members_waiting
 from .scopes import (
     OUTSIDE,
     UNSURE,
@@ -149,7 +142,6 @@ class Turn:
         self.writes: list[Write] = []
         """What a request may change."""
         self.is_in_outbox = False
-        self._hosts: set[str] = set()
         self._runs: list[str] | None = None
         self._gate = gate
         self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
@@ -215,7 +207,7 @@ class Turn:
             await self._join_through_runs(strangers)
             if self.is_in_outbox:
                 own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
-            self._join_waiting()
+            self.join(members_waiting(gate.storage.journal))
         if own.is_block and (requests := [it for it in met if not it.is_block]):
             await self._join_through_steps(requests)
         outer = [it for it in everything if it.id in own.parents]
@@ -264,21 +256,6 @@ class Turn:
         own = self.entry
         held = (it for it in (*entries, *self._gate.entries.own()) if it.state != WAITING)
         return any(it.id in own.parents or (it.name == own.name and it is not own) for it in held)
-
-    def _join_waiting(self) -> None:
-        """Pass the blocks that await the calling thread, as a guest unless they have started it."""
-        own = {id for it in starting_blocks() for id in (*it.parents, it.id)}
-        own.update(self.entry.parents)
-        self.join(members_waiting(self._gate.storage.journal))
-        self._hosts.update(it for it in self.entry.parents if it not in own)
-
-    async def note_origin(self, block: str, id: str | None) -> None:
-        """Tell a block who is behind a request, or else a nested block, that has passed it."""
-        if block in self._hosts:
-            await self._gate.ledger(block).add_foreign([id])
-        for member in starting_blocks():
-            if member.id == block:
-                member.note_work(id)
 
     async def _calling_runs(self) -> list[str]:
         """Return the run whose step or transaction is calling, and its ancestors."""
@@ -624,7 +601,6 @@ class Gate:
             effects = [it.effect_on(block.scopes) for it in writes]
             if any(it != OUTSIDE for it in effects):
                 await self.ledger(block.id).add_request(id, effects, turn.runs.get(block.id))
-                await turn.note_origin(block.id, id)
             if is_named and UNSURE in effects and block.id in members:
                 unsure.append((members[block.id], await _fingerprint(members[block.id], service)))
         return unsure
@@ -676,7 +652,6 @@ class Gate:
         if blocks and await Internals(service).status_of(id) is None:
             for block in blocks:
                 await self.ledger(block.id).add_run(id, may_have_written=False)
-                block.note_work(id)
                 if id not in block.generated_ids:
                     block.fingerprints[id] = await _fingerprint(block, service)
 

@@ -56,15 +56,6 @@ class Ledger:
         """Record a request that may change the parts of a parked block. None has done so."""
         await self._add(later=id)
 
-    async def add_foreign(self, ids: Iterable[str | None]) -> None:
-        """Record work that may have served another request. None stands for a nested block."""
-        await self._add(foreign=list(ids))
-
-    def foreign_work(self) -> list[str]:
-        """Name that work, as far as the restore that has been judged would undo it."""
-        ids = {id for it in self._lines("foreign") for id in it["foreign"]}
-        return sorted(it or "a nested block" for it in ids & {None, *self._verdicts()})
-
     def _verdicts(self) -> dict[str, str]:
         return next((it["verdicts"] for it in self._lines("verdicts")), {})
 
@@ -148,7 +139,6 @@ def add_outbox_request(id: str) -> None:
     for block in starting_blocks():
         # A blocking caller may have no event loop.
         Storage(block.journal).add_to_ledger(block.id, {"awaited": id})
-        block.note_work(id)
 
 
 async def refusal_of_undone(

@@ -1,9 +1,8 @@
 """Records which blocks, requests and transactions of this process have started the current work.
 
 The context has this relation. Tasks inherit it, and hooks pass it on to threads and to the
-functions of pools. A task or a thread may also be a *worker* that serves other requests, which
-shows only if it outlives its block. Work that a block awaits but has not started is its *guest*.
-Invariant: the commits of such a worker, and those of a guest, are never undone without an operator.
+functions of pools. Any other thread belongs to a block only while that seems to wait for it.
+Nothing shows whether a task or a thread that a block has started also serves other requests.
 """
 
 from __future__ import annotations
@@ -16,27 +15,22 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from ..._runtime.attempt import CURRENT
-from ..._runtime.loop_thread import is_loop_running_here, waiting_thread
+from ..._runtime.loop_thread import waiting_thread
 from ..._runtime.thread_hooks import watch_starts
-from .activity import Threads, awaiting_futures, calling_thread, is_idle, work_of_caller
+from .activity import Threads, awaiting_futures, calling_thread, is_idle
 
 # After this long, work passes its starter, which may be polling for it.
 _WAIT_SECONDS_MIN = 10
-# How long a failed block waits for the end of the tasks and threads that have committed.
-_ENDING_SECONDS = 10
-_POLL_SECONDS = 0.005
 
 
 class _Start(NamedTuple):
     """The start of a thread, which has the current work or has started it."""
 
-    thread: threading.Thread
     members: WeakSet[Member]
-    at: float | None
-    """None if an event loop has started it, which never waits for its threads itself."""
+    at: float
 
 
 _around: ContextVar[tuple[Member, ...]] = ContextVar("unanimity_blocks", default=())
@@ -57,16 +51,13 @@ class Member:
         self.is_open = False
         """Whether it is a block that has been entered, and has neither succeeded nor failed."""
         self.threads: dict[Any, Any] = {}
-        """The futures of the functions that its tasks await in an executor, and their waiters."""
-        self.tasks: WeakSet[object] = WeakSet()
-        """The tasks that run its body."""
+        """The futures of the functions that its tasks await in an executor."""
         self.generated_ids: set[str] = set()
         """The ids of its work that is rarely repeated, and so not worth a fingerprint."""
         self.fingerprint: Callable[[object], Awaitable[str | None]] | None = None
         """Returns a digest of the parts, if it is given the block's own service."""
         self.fingerprints: dict[str, str | None] = {}
         """That digest at the start of each of its runs."""
-        self._work: WeakKeyDictionary[object, set[str | None]] = WeakKeyDictionary()
         self._thread = threading.get_ident()
         self._attempt = CURRENT.get()
         self._checkpoint: Callable[[], None] | None = None
@@ -104,39 +95,6 @@ class Member:
         at = next((it.at for it in _starts.get() if self in it.members), None)
         # A wait for a queue or an event, or a polling loop, does not say whom it is for.
         return is_awaited or (at is not None and (is_idle or is_long_wait(monotonic() - at, None)))
-
-    def note_work(self, id: str | None) -> None:
-        """Remember the tasks and threads behind a request, a run, or else a nested block."""
-        workers: list[object] = [it.thread for it in _starts.get() if self in it.members]
-        attempt = CURRENT.get()
-        # The task of a step goes on to other calls.
-        is_step = attempt is not None and attempt is not self._attempt and not attempt.is_over
-        if not is_step:
-            ends = [*map(self.threads.get, work_of_caller())] if self.threads else []
-            if waiting_thread() is None and is_loop_running_here():
-                ends.append(asyncio.current_task())
-            for task, context in awaiting_futures(*ends).items():
-                if isinstance(task, asyncio.Task) and self in context.get(_around, ()):
-                    workers.append(task)
-        for worker in workers:
-            self._work.setdefault(worker, set()).add(id)
-
-    def work_of_survivors(self) -> set[str | None]:
-        """Return the arguments of `note_work` whose tasks or threads are still running."""
-        workers = ((it(), self._work.get(it() or self, ())) for it in self._work.keyrefs())
-        return {id for it, ids in workers if it not in self.tasks and _is_running(it) for id in ids}
-
-    async def await_workers(self) -> None:
-        """Give the tasks and threads that have worked for a failed block the time to end."""
-        deadline = monotonic() + _ENDING_SECONDS
-        while self.work_of_survivors() and monotonic() < deadline:
-            await asyncio.sleep(_POLL_SECONDS)
-
-
-def _is_running(worker: object) -> bool:
-    if isinstance(worker, threading.Thread):
-        return worker.is_alive()
-    return isinstance(worker, asyncio.Task) and not worker.done()
 
 
 class Holder(Member):
@@ -191,8 +149,7 @@ def _carried(function: Callable[..., Any], thread: threading.Thread | None) -> C
     members = WeakSet([*around, *(member for it in starts for member in it.members)])
     if not members or thread.name.startswith("unanimity"):
         return function
-    start = _Start(thread, members, None if is_loop_running_here() else monotonic())
-    return partial(_call, (), (*starts, start), function)
+    return partial(_call, (), (*starts, _Start(members, monotonic())), function)
 
 
 def _call(

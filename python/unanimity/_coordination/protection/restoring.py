@@ -36,7 +36,6 @@ from .waiting import Patience
 if TYPE_CHECKING:
     from ..service import ServiceCore
     from .gate import Gate
-    from .membership import Member
 
 _LOG = logger("unanimity")
 # A block may have made its parts larger than it could have saved them.
@@ -87,19 +86,14 @@ class Restore:
         self._slot = slot
         self._record = record
         self._ledger = gate.ledger(record.id)
-        self._is_forced = is_forced
-        self._member: Member | None = None
+        self._needs_evidence = not is_forced
         self._own_parts: list[Kind] = []
         self._pulse: Pulse | None = None
 
-    async def run_for(self, entry: Entry, parts: list[Kind], member: Member) -> None:
+    async def run_for(self, entry: Entry, parts: list[Kind]) -> None:
         """Restore a block that has just failed in this process, so its copy certainly applies."""
-        self._own_parts, self._member = parts, member
+        self._own_parts, self._needs_evidence = parts, False
         await self._run(entry)
-
-    @property
-    def _needs_evidence(self) -> bool:
-        return not self._is_forced and self._member is None
 
     async def run(self) -> None:
         """Restore the parts and end the block, or park it and raise StoreError."""
@@ -136,8 +130,6 @@ class Restore:
         is_applied = await self._is_applied()
         head: Head = await in_thread(self._storage.saved, self._slot, self._record)
         await self._await_inner_work(entry)
-        if self._member is not None and (shared := self._member.work_of_survivors()):
-            await self._ledger.add_foreign(shared)
         parts = await open_parts(self._service.stores, head.parts, journal)
         for part, before in zip(parts, head.parts, strict=True):
             if set(here := locations_of(part, journal)).isdisjoint(before.locations):
@@ -226,12 +218,6 @@ class Restore:
 
         await self._ledger.judge(has_key)
         if folders or now != before:
-            if not self._is_forced and (foreign := self._ledger.foreign_work()):
-                raise _Outdated(
-                    f"a restore would undo {foreign[0]}, which may have served another request, "
-                    "because its task or thread has outlived the block, or was not started by it; "
-                    "start shared workers before the first block, and end a block's own inside it"
-                )
             await self._commit(others, now, before, folders)
 
     async def _commit(
