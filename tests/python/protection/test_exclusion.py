@@ -887,6 +887,73 @@ async def test_a_run_does_not_wait_for_the_saga_whose_step_has_started_it(kind):
     assert entered == [True, True]
 
 
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
+)
+@pytest.mark.parametrize("names", ["aaa", "abc"])
+async def test_sagas_that_write_a_part_take_turns_in_their_blocks_on_it(kind, names):
+    async def block():
+        begun.append(number := len(begun))
+        await until(lambda: len(begun) >= len(names))
+        with suppress(Failure):
+            async with service.protect(names[number % len(names)], files("a")):
+                Path(f"files/a/block{number}").touch()
+                if number:
+                    raise Failure
+
+    def saga(id):
+        undo = {"type": "delete", "key": f"a/{id}"}
+        steps = [{**put(f"a/{id}", it), "compensation": undo} for it in stores]
+        return service.coordinate_transaction(CoordinationRequest(id, kind, [*stores], steps, 100))
+
+    begun, stores = [], {"files": FileStore("files"), "library": Step(block)}
+    async with CoordinationService(stores) as service:
+        results = await asyncio.gather(*map(saga, "123"))
+    assert all(it.success for it in results) and len(begun) == len(names)
+    assert {it.name for it in Path("files/a").iterdir()} == {"1", "2", "3", "block0", "x"}
+
+
+async def test_transactions_that_lock_a_part_take_turns_in_their_blocks_on_it():
+    async def lock_and_protect(key):
+        async with service.transaction() as tx:
+            await tx.lock("files", key)
+            locked.append(key)
+            await until(lambda: len(locked) == 2)
+            async with service.protect(key, files("a")):
+                Path(f"files/{key}0").touch()
+            tx.add(**put(key))
+
+    locked = []
+    async with opened() as service:
+        await asyncio.gather(lock_and_protect("a/1"), lock_and_protect("a/2"))
+    assert {it.name for it in Path("files/a").iterdir()} == {"1", "10", "2", "20", "x"}
+
+
+async def test_a_block_is_parked_if_a_saga_that_it_has_overtaken_has_gone_on():
+    async def block():
+        await until(lambda: len(steps) == 2)
+        async with service.protect(f"block {id(asyncio.current_task())}", files("a")):
+            [other] = (it for it in steps if it is not asyncio.current_task())
+            other.cancel()
+            await until(lambda: any(it.done() for it in sagas))
+            raise Failure
+
+    async def step():
+        steps.append(task := asyncio.create_task(block()))
+        ends.extend(await asyncio.gather(task, return_exceptions=True))
+
+    def saga(id):
+        undo, kind = {"type": "delete", "key": f"a/{id}"}, CoordinationType.SAGA_ORCHESTRATION
+        calls = [{**put(f"a/{id}", it), "compensation": undo} for it in stores]
+        return service.coordinate_transaction(CoordinationRequest(id, kind, [*stores], calls, 100))
+
+    steps, ends, stores = [], [], {"library": Step(step), "files": FileStore("files")}
+    async with CoordinationService(stores) as service:
+        await asyncio.gather(*(sagas := [asyncio.create_task(saga(it)) for it in "12"]))
+    assert Path("files/a/1").exists() and Path("files/a/2").exists()
+    assert ends[1].code == "store.not_restored"
+
+
 async def test_a_step_waits_for_another_choreographed_saga():
     async def pause():
         has_begun.set()

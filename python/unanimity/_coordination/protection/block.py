@@ -326,6 +326,8 @@ class Block:
             lent.withdraw()
         restore = Restore(self._gate, self._slot, record)
         if record is self._record and self._turn is not None:
+            if self._turn.has_lost_exclusion():
+                await self._gate.ledger(record.id).add_later_work(None)
             await restore.run_for(self._turn.entry, self._parts)
         else:
             await restore.run()

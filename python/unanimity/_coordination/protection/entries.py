@@ -17,7 +17,7 @@ from typing import Any
 
 from ..._base.ids import mint
 from .board import Board, clear_flags, notices_in
-from .scopes import Outline, Scope, scopes_of_targets
+from .scopes import Outline, Scope, overlap, scopes_of_targets
 from .storage import Claim, Storage, files_in, names_in, opened_like_folder
 
 WAITING, ACTIVE, CLOSING = "waiting", "active", "closing"
@@ -149,6 +149,19 @@ def _read(path: Path) -> Entry | None:
 def running_names(entries: Iterable[Entry]) -> list[str]:
     """Return the names whose records belong to these entries, which have their claims."""
     return [it.name for it in entries if it.is_block and it.state != WAITING]
+
+
+def stalled_by(block: Entry, entries: list[Entry]) -> dict[str, str]:
+    """Return the work that has begun a block which waits for this block's request, and that one."""
+    own = [it for it in entries if it.id in block.parents and not it.is_block]
+    return {
+        parent: waiter.id
+        for waiter in entries
+        if waiter.is_block and waiter.state == WAITING
+        if any(it.id not in waiter.parents and overlap(it.scopes, waiter.scopes) for it in own)
+        for parent in waiter.parents
+        if parent not in block.parents
+    }
 
 
 def is_deadlock_victim(entry: Entry, entries: list[Entry]) -> bool:

@@ -39,7 +39,7 @@ from ..._types import CoordinationRequest, CoordinationResult, CoordinationType,
 from ..adapters import is_native_store
 from ..internals import Internals
 from ..transactions.retry_loop import Backoff
-from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names
+from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names, stalled_by
 from .files import OWN_FOLDER, identity_of_folder
 from .ledger import Ledger, refusal_of_undone
 from .membership import Holder, Member, is_in_block, members_around, members_waiting
@@ -142,6 +142,7 @@ class Turn:
         self.writes: list[Write] = []
         """What a request may change."""
         self.is_in_outbox = False
+        self._overtaken: dict[str, str] = {}
         self._runs: list[str] | None = None
         self._gate = gate
         self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
@@ -168,7 +169,15 @@ class Turn:
         entries, records, _ = await self._obstacles()
         if entries or records:
             self._gate.entries.publish(self.entry, WAITING, (it.id for it in entries))
-        return not (entries or records)
+            return False
+        self._add_parents(self._overtaken)
+        return True
+
+    def has_lost_exclusion(self) -> bool:
+        """Whether a request that the block has overtaken has stopped waiting for it."""
+        if not (ids := {*self._overtaken, *self._overtaken.values()}):
+            return False
+        return not ids <= {it.id for it in self._gate.entries.read(with_requests=True)}
 
     async def wait(self) -> None:
         """Wait until nothing is in the way. Raises LockTimeout or DeadlockDetected."""
@@ -208,8 +217,12 @@ class Turn:
             if self.is_in_outbox:
                 own.parents += [it.id for it in strangers if gate.ledger(it.id).awaits(own.name)]
             self.join(members_waiting(gate.storage.journal))
+        self._overtaken = {}
         if own.is_block and (requests := [it for it in met if not it.is_block]):
             await self._join_through_steps(requests)
+            # Two requests that have each begun a block would otherwise wait for each other.
+            stalled = stalled_by(own, everything)
+            self._overtaken = {it.id: stalled[it.id] for it in requests if it.id in stalled}
         outer = [it for it in everything if it.id in own.parents]
         running = [it for it in outer if it.state == ACTIVE]
         # A failed block waits for the nested ones on its parts, which must be able to finish.
@@ -220,7 +233,7 @@ class Turn:
         }
         passed = waiting | {it.id for it in running}
         self.blocks = [it for it in met if it.is_block and it.id in passed]
-        passed |= {it.id for it in met if self._keeps_out_of(it)}
+        passed.update(self._overtaken, (it.id for it in met if self._keeps_out_of(it)))
         is_courteous = met and monotonic() < self._courtesy_until
         is_courteous = is_courteous and not self._holds_any(everything)
         entries = [

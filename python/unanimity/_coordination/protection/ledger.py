@@ -53,7 +53,7 @@ class Ledger:
         await self._add(run=id, may_have_written=may_have_written)
 
     async def add_later_work(self, id: str | None) -> None:
-        """Record a request that may change the parts of a parked block. None has done so."""
+        """Record another's request that may change the block's parts. None has done so."""
         await self._add(later=id)
 
     def _verdicts(self) -> dict[str, str]:
@@ -76,7 +76,7 @@ class Ledger:
         return {it["run"] for it in self._lines("run")}
 
     async def has_later_work(self) -> bool:
-        """Whether a restore would undo work that has succeeded since the block was parked."""
+        """Whether a restore would undo such work."""
         for line in self._lines("later"):
             if line["later"] is None or await self._may_commit(line["later"]):
                 return True

@@ -86,6 +86,7 @@ class Restore:
         self._slot = slot
         self._record = record
         self._ledger = gate.ledger(record.id)
+        self._is_forced = is_forced
         self._needs_evidence = not is_forced
         self._own_parts: list[Kind] = []
         self._pulse: Pulse | None = None
@@ -139,6 +140,8 @@ class Restore:
                 part.open_at_start = own.open_at_start
         if self._needs_evidence:
             await self._check_stores(parts, head.facts.get("stores", []))
+        if not self._is_forced and await self._ledger.has_later_work():
+            raise _Outdated("other work has changed its parts since they were copied")
         for part, before in zip(parts, head.parts, strict=True):
             part.check_layout(before.layout)
         if not is_applied or self._record.is_preliminary:
@@ -190,8 +193,6 @@ class Restore:
                 )
             if problem := await other_journal(part, saved, journal):
                 raise _Outdated(problem)
-        if await self._ledger.has_later_work():
-            raise _Outdated("other work has changed its parts since it was parked")
 
     async def _write_back(self, parts: list[Kind], head: Head) -> None:
         budget, facts = Budget(_GROWTH_MAX), head.facts.get("stores") or [{}] * len(parts)
