@@ -36,6 +36,8 @@ use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
     "this process was unreachable for too long, and its session expired";
+/// A request is one log entry, and the nodes cannot send each other a larger message.
+const NAME_BYTES_MAX: usize = 64 << 20;
 
 pub(super) struct Shared {
     pub(super) itself: Weak<Self>,
@@ -142,6 +144,15 @@ impl Shared {
             reply.send(Ok(Vec::new()));
             return NO_WAIT;
         };
+        let bytes: usize = requests.iter().map(|it| it.resource.as_str().len()).sum();
+        if bytes > NAME_BYTES_MAX {
+            let message = format!(
+                "the names of the requested locks take {bytes} bytes, but a cluster's limit is 64 \
+                 MiB; request fewer locks at a time"
+            );
+            reply.send(Err(LockError::Invalid { message }));
+            return NO_WAIT;
+        }
         let request = LockRequest {
             timeout: requests.iter().filter_map(|request| request.timeout).min(),
             lease: requests.iter().filter_map(|request| request.lease).min(),

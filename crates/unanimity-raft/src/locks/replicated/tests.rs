@@ -213,6 +213,19 @@ fn several_locks_are_acquired_in_one_order_and_returned_in_that_of_the_requests(
 }
 
 #[test]
+fn a_request_that_no_message_can_carry_is_rejected() {
+    let world = World::new();
+    let a = world.process("a");
+    let tail = "\u{1f600}".repeat(250);
+    let names = (0..70_000).map(|number| format!("{number}{tail}"));
+    let requests = names.map(|name| lock_request(&name, "one", None)).collect();
+    let (sender, answer) = channel();
+    a.manager.acquire_many(requests, Reply::new(move |it| sender.send(it).unwrap()));
+    assert!(matches!(receive(&answer), Err(LockError::Invalid { .. })));
+    assert_eq!(a.states(&format!("0{tail}")).len(), 0);
+}
+
+#[test]
 fn a_cancelled_wait_leaves_nothing_behind() {
     let world = World::new();
     let (a, b) = (world.process("a"), world.process("b"));
