@@ -291,8 +291,9 @@ def step(
             succeeded.
         pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
             succeeded.
-        read_only: Whether the step changes nothing, like a call to a model. If a replay calls such
-            a step with different arguments, it gets the recorded result anyway.
+        read_only: Whether the step changes nothing, like a call to a model. When a run resumes,
+            changed code may call a finished step with different arguments. That normally parks the
+            run, but a read-only step returns its recorded result instead.
         max_retries: How often a failed step is retried.
         timeout_seconds: How long each attempt may take.
         permanent: The exception classes that are not retried.

@@ -392,10 +392,13 @@ class Memory(AsyncResource):
     ) -> DocumentChanges:
         """Atomically replace all facts from a source, such as a file or web page, with `chunks`.
 
-        Each chunk is a string or a (text, metadata) pair. A chunk's metadata is merged into
-        `metadata`, and every chunk gets the source as `metadata["source"]`. Unchanged chunks are
-        not embedded or written again. An empty list deletes the document. Raises `InvalidRequest`
-        if the document belongs to a different subject than `subject`. For `tx`, see `remember`.
+        Each chunk is a string or a (text, metadata) pair. The `metadata` argument applies to all
+        chunks, and a chunk's own metadata overrides it key by key. Each chunk's metadata also gets
+        the key "source", whose value is `source`.
+
+        Unchanged chunks are not embedded or written again. An empty list deletes the document.
+        Raises `InvalidRequest` if the document belongs to a different subject than `subject`. For
+        `tx`, see `remember`.
         """
         check_id(source)
         check_subject(subject)

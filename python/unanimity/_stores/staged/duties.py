@@ -157,7 +157,7 @@ class StagedDuties(IStorageStore):
             self._delete_markers(ids)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Stage the operations, lock their keys, and vote."""
+        """Save the operations without applying them, lock their keys, and vote on the commit."""
         return await in_thread(self._prepare, request)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
