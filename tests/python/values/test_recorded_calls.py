@@ -183,7 +183,8 @@ def as_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with monkeypatch.context() as patch:
         patch.setattr(type(WORKFLOWS), "record", record)
         patch.setattr(
-            "unanimity._workflows.replay.recorded_values.run_plan", lambda *_: NotImplemented
+            "unanimity._workflows.replay.recorded_values.run_plan",
+            lambda *_, is_private=False: NotImplemented,
         )
         patch.setattr(run_module, "read_message", lambda value, *_: unchecked_message(value, Any))
         yield
