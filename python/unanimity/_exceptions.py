@@ -115,7 +115,7 @@ class ConfigError(UnanimityError, ValueError):
 class JournalError(UnanimityError):
     """The journal cannot be opened, read or written.
 
-    No write that has failed in this way was reported as successful.
+    If a write to the journal fails, the service does not report the change as successful.
 
     Examples:
         >>> service = CoordinationService({"stock": MemoryStore()}, journal="missing/journal.db")
@@ -372,7 +372,10 @@ class EventBusError(UnanimityError):
 
 
 class TransactionError(UnanimityError):
-    """A transaction did not commit. `result` contains its state.
+    """The base class of the errors for a transaction that is not known to have committed.
+
+    The subclass tells you whether the transaction was aborted, needs an operator, or has no known
+    outcome yet. `result` contains the transaction's state.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -411,7 +414,9 @@ class TransactionError(UnanimityError):
 
 
 class TransactionAborted(TransactionError):
-    """The transaction was aborted, and no store has changed. `hint` says how to retry.
+    """The transaction was aborted, and no store has changed. `hint`, if set, says how to retry.
+
+    For a saga, the code "transaction.aborting" means that some steps have not been undone yet.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -482,9 +487,9 @@ class DraftOutdated(UnanimityError):
 
 
 class RevertConflict(UnanimityError):
-    """Nothing was reverted, because some of the data has changed again since.
+    """A change could not be reverted, because some of its data was changed again later.
 
-    `keys` lists that data as (store, key) pairs.
+    `keys` lists that data as (store, key) pairs. No part of the change was reverted.
 
     Examples:
         >>> RevertConflict().code

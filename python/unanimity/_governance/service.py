@@ -29,8 +29,10 @@ class AuditedService(ServiceCore):
     def name_keys(self, keys: Mapping[str, str], *, column: str = "subject") -> None:
         """Set the default `keys` for `compare` and `erase`: where each store keeps its ids.
 
-        `erase` looks for a person's rows in the first table in `keys`. `column` names the column of
-        that table that identifies the person.
+        `keys` maps store names to locations, such as
+        `{"rows": "facts.id", "files": "facts/{}.txt"}`; see `compare`. `erase` looks for a person's
+        rows in the first table in `keys`. `column` names the column of that table that identifies
+        the person.
         """
         self._default_keys = (dict(keys), column)
 
@@ -47,11 +49,14 @@ class AuditedService(ServiceCore):
     ) -> Comparison:
         """Find ids that are missing or different in some stores. The stores can stay in use.
 
-        `keys` gives the location of the ids in each store: `"facts.id"` for a table column, or
-        `"facts/{}.txt"` for the keys of a key-value store. `truth` names the store that is the
-        source of truth, and defaults to the first one. To compare the data as well as the ids, pass
-        `contents`. It maps each store to the column to compare, or to "value" for a key-value
-        store.
+        `keys` maps the name of each store to the location of the ids in that store. For a SQL
+        store, give a table and a column, such as `"facts.id"`. For a key-value store, give a key
+        pattern in which `{}` stands for the id, such as `"facts/{}.txt"`.
+
+        `truth` names the store that is the source of truth, and defaults to the first store in
+        `keys`. If you pass `repair=True`, you must pass `truth` too. To compare the data as well as
+        the ids, pass `contents`. It maps each store to the column to compare, or to "value" for a
+        key-value store.
 
         With `repair=True`, the other stores are changed to match the source of truth, in one
         coordination per id. Some values, such as embeddings, cannot be copied from the source of
@@ -59,9 +64,9 @@ class AuditedService(ServiceCore):
         returns the operation that writes its value. Without `repair`, nothing is changed, and the
         report lists what a repair would do.
 
-        The call waits at most `patience` seconds for running coordinations, and skips the ids of
-        those that have not finished by then. The report counts all differences, and lists the first
-        `limit`.
+        The call waits at most `patience` seconds for running coordinations to finish. If one is
+        still running after that, the ids whose data it changes are not compared. The report counts
+        all differences, but lists at most `limit` of them.
         """
         from .comparison.comparer import Comparer, check_arguments
         from .keys.store_keys import keys_of
@@ -83,18 +88,21 @@ class AuditedService(ServiceCore):
     ) -> Erasure:
         """Atomically delete a person's data from all stores, and then from the journal.
 
-        `keys` is the same as for `compare`. The call first finds the person's ids: those of the
-        rows in the first table in `keys` whose `column` (by default "subject") equals `subject`. It
-        deletes those ids from every store, and reads the stores again to verify that. It then
-        removes from the journal the finished coordinations that contain the subject or those ids.
+        `keys` is the same as for `compare`. `subject` identifies the person. The call first
+        searches the first table in `keys` for the rows whose `column` (by default "subject") equals
+        `subject`, and collects their ids. It deletes the data with those ids from every store, and
+        reads the stores again to verify that the data is gone. It then removes from the journal the
+        finished coordinations that contain the subject or those ids.
 
         Returns a receipt that records how much was deleted and when that was verified, but contains
         none of the data. A service without a SQL store needs no `keys`.
 
-        If a place may still hold the person's data, the receipt lists it in `locations`, and so
-        does the receipt of every later call. Review each such location, and call `erase` again.
-        Pass the locations that hold none of the person's data as `checked`. Pass the records,
-        events and drafts that belong to the person as `confirmed`, to have them removed.
+        If a table, a key or a record may still hold the person's data, the receipt lists it in
+        `locations`, under a name such as "store/rows/address" or "journal/order-7". The receipts of
+        later calls list it too. Review each such location, and call `erase` again. If a location
+        holds none of the person's data, pass its name in `checked`. If it is a journal record, an
+        event or a draft that belongs to the person, pass its name in `confirmed`, and `erase`
+        removes it.
         """
         from .erasure.eraser import erase
 

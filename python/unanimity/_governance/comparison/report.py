@@ -76,7 +76,7 @@ class Comparison(Printed):
         return self.is_same
 
     def add(self, difference: Difference, most: int) -> None:
-        """Count a difference, and append it to `differences` if that has fewer than `most`."""
+        """Count a difference, and append it to `differences` unless that list has `most` items."""
         self.counts[difference.store][difference.kind] += 1
         self.repaired += bool(difference.is_repaired)
         if len(self.differences) < most:

@@ -92,11 +92,15 @@ class Erasure(Printed):
 
     `journal` is the number of coordinations removed from the journal. `events` is the number of
     events whose data was removed; they keep their positions in their streams. `conversations` is
-    the number of LangGraph threads deleted. Each string in `left` describes a place that may still
-    hold the person's data, and what to do about it. If such a place is a table, a key or a record,
-    `locations` has a short name for it. After you have reviewed the place, pass that name to
-    `erase` in `checked` or `confirmed`. If a name would contain the subject, it has `{subject}` in
-    its place. A service does not know about backups, so they are never listed.
+    the number of LangGraph threads deleted.
+
+    Each string in `left` describes a place that may still hold the person's data, and what to do
+    about it. If such a place is a table, a key or a record, `locations` has a short name for it.
+    Review the place, and call `erase` again. Pass the name in `checked` if the place holds none of
+    the person's data, or in `confirmed` if it is a record that belongs to the person.
+
+    If a key contains the person's identifier, the receipt shows the placeholder `{subject}` instead
+    of that identifier. A service does not know about backups, so the receipt never lists them.
 
     Examples:
         >>> rows = SqliteStore("rows.db")
