@@ -33,7 +33,8 @@ class CoordinationType(Enum):
         TWO_PHASE_COMMIT: All stores prepare their changes, and then all commit or all roll back.
         SAGA_ORCHESTRATION: One service runs the operations as steps. If a step fails, the service
             compensates the earlier ones.
-        SAGA_CHOREOGRAPHY: Each service runs its own step, and passes the saga on over an event bus.
+        SAGA_CHOREOGRAPHY: Each service runs its own step, and then publishes an event on an event
+            bus, which triggers the next step.
         EVENT_SOURCING: The operations are appended to streams as events, which the stores then
             apply in order.
         EVENTUAL_CONSISTENCY: The request is recorded, and each operation is retried until its store
@@ -59,7 +60,8 @@ class TransactionState(Enum):
     Attributes:
         INITIATED: The request has arrived, and no store has been called yet.
         PREPARING: The stores are preparing their changes.
-        PREPARED: All stores have voted to commit, and the decision is not confirmed yet.
+        PREPARED: All stores have prepared their changes and voted to commit, but the decision to
+            commit is not final yet.
         COMMITTING: The decision is to commit, and some stores have not acknowledged it yet.
         COMMITTED: All stores have applied their changes.
         ABORTING: The decision is to abort, and some changes are not rolled back or compensated yet.
@@ -118,7 +120,8 @@ class Outcome(Enum):
         COMMITTED: The coordination has committed.
         ABORTED: The coordination was aborted. Its changes are undone, or are being undone.
         UNKNOWN: The coordination is still running, or its decision is not known yet.
-        HEURISTIC: A store has contradicted the decision, so the coordination needs an operator.
+        HEURISTIC: A store did not follow the decision to commit or abort, so an operator must
+            resolve the coordination.
         REFUSED: The request was rejected.
 
     Examples:
@@ -198,10 +201,11 @@ class CoordinationRequest:
             The other keys depend on that store, such as "type", "key" and "value".
         timeout_seconds: How long the coordination may take. A two-phase commit that is still
             undecided after this time is aborted.
-        consistency_level: With "strong", a two-phase commit or an orchestrated saga locks its keys,
-            and the call returns when all changes are visible. "session" waits in the same way, but
-            takes no locks. "eventual" takes no locks, and returns as soon as the outcome is on
-            disk.
+        consistency_level: Controls locking, and when the call returns. With "strong", a two-phase
+            commit or an orchestrated saga locks the keys of its operations, and the call returns
+            when all changes are visible. With "session", the call returns at the same point, but
+            takes no locks. With "eventual", the call takes no locks, and returns as soon as the
+            outcome is on disk, possibly before the changes are visible.
         metadata: Your own data, which the journal stores with the request.
 
     Examples:
@@ -233,9 +237,9 @@ class CoordinationRequest:
 class CoordinationResult(Viewed):
     """The result of a coordination, or its current state if it is still running.
 
-    `if result:` normally tests `success`. A result from `get_coordination_status`, however, is
-    always truthy. That method returns None for an unknown id, so `if status:` tests whether the id
-    is known.
+    A result is truthy if its `success` is true, so you can write `if result:`. The exception is a
+    result from `get_coordination_status`, which is always truthy. That method returns None for an
+    unknown id, so testing its return value with `if` tells you only whether the id is known.
 
     Attributes:
         coordination_id: The id of the request.
@@ -247,8 +251,9 @@ class CoordinationResult(Viewed):
         execution_duration_ms: How long the coordination took, in milliseconds.
         participating_stores: The names of the request's stores.
         operations_completed: The number of operations that are certain to take effect.
-        operations_failed: The number of operations that had no effect, or whose store did the
-            opposite of the decision to commit or abort.
+        operations_failed: The number of operations that had no effect. It also counts the
+            operations of a store that contradicted the decision, for example by rolling back after
+            the decision to commit.
 
     Examples:
         >>> service = memory_service(["stock"])

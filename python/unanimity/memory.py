@@ -100,7 +100,7 @@ class Fact:
     is_stale: bool = field(default=False, repr=False)
     """Whether a source has changed or was deleted since the fact was derived."""
     hops: int = field(default=0, repr=False)
-    """In search results, how many hops the fact is from those that matched the query itself."""
+    """In a search with `hops`, the hop that added this fact, or 0 if it matched the query."""
     similarity: float | None = field(default=None, repr=False, compare=False)
     """In a search with an embedding, the cosine similarity: from -1 to 1, and higher is better."""
 
@@ -133,10 +133,10 @@ class Memory(AsyncResource):
             you can pass facts and queries as plain text.
         history: Whether to keep every version of each fact, and a log of changes for `revert`.
         expiry: The metadata key, such as "expires_at", that holds the time at which a fact expires.
-        graph: Lets each fact name its entities, the relations between them, and the sources that it
-            was derived from. With True, they are kept in the `rows` store. If you pass a
-            `FalkorStore` or a `LadybugStore`, the entities and relations are also written to that
-            store.
+        graph: Enables the `entities`, `relations` and `derived_from` arguments of `remember`, which
+            link a fact to the people or things that it mentions, and to its sources. With True,
+            these links are kept in the `rows` store. If you pass a `FalkorStore` or a
+            `LadybugStore`, the entities and relations are also written to that store.
         embedding_model: The name of your embedding model. The memory records the name, and then
             rejects embeddings from a process that uses another model. If `embed` is a LangChain
             `Embeddings` object, the default is its `model` or `model_name` attribute.
@@ -253,10 +253,12 @@ class Memory(AsyncResource):
                 fact already has a version, this time must not be earlier than that version's
                 `since`.
             entities: The names of the entities that the fact is about. Requires `graph`.
-            relations: The (source, name, target) relations that the fact states.
+            relations: The relations that the fact states, as (source, name, target) tuples such as
+                `("Ann", "works at", "Acme")`.
             derived_from: What the fact is based on: the ids of other facts, or the `source` of
                 documents that you stored with `put_document`.
-            tx: A transaction of the memory's service. The fact is stored when it commits.
+            tx: A transaction block that you have opened on the memory's service. If you pass one,
+                the fact is stored when that transaction commits.
         """
         fact = self._editor.checked_fact(id, text, metadata, subject, since)
         embedding = self._editor.checked_embedding(id, embedding)
@@ -303,10 +305,13 @@ class Memory(AsyncResource):
         derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
-        """Update a fact. Omitted arguments stay unchanged, but new text needs a new embedding.
+        """Update a fact. The fields whose arguments you omit stay unchanged.
 
-        `text`, `metadata` and `embedding` can each be a function, async or sync. It returns the new
-        value. The function for `text` receives the old text, and the one for `metadata` the old
+        If you change the text, and the memory has `vectors` but no `embed` function, you must pass
+        a new `embedding` too.
+
+        `text`, `metadata` and `embedding` can each be a function, async or sync, that returns the
+        new value. The function for `text` receives the old text, and the one for `metadata` the old
         metadata. The function for `embedding` receives the new text.
 
         Revisions of one fact take effect one at a time, so no update is lost. If another caller
@@ -430,8 +435,10 @@ class Memory(AsyncResource):
         """Return a fact, or None if it does not exist. Uses the memory's cache, if it has one.
 
         With `tx`, the result includes the transaction's changes, and the fact stays locked until
-        the transaction ends. If `tx` belongs to a draft, the fact is not locked. Instead, the draft
-        can no longer be applied if the fact changes.
+        the transaction ends.
+
+        If `tx` belongs to a draft (a set of changes that awaits review), the fact is not locked. If
+        another caller then changes the fact, the draft can no longer be applied.
         """
         check_id(id)
         if (joined := await self._editor.join(tx)) is not None:
@@ -459,7 +466,7 @@ class Memory(AsyncResource):
         )
 
     async def history(self, id: str) -> list[FactVersion]:
-        """Return a fact's versions, oldest first. A forgotten fact has no history."""
+        """Return a fact's versions, oldest first. `forget` deletes a fact's versions too."""
         check_id(id)
         if self._stores.history is None:
             raise InvalidRequest(
@@ -481,8 +488,9 @@ class Memory(AsyncResource):
     ) -> list[Fact]:
         """Search for facts by meaning, by keywords, or both (hybrid search), best match first.
 
-        Embeddings are ranked by cosine similarity, keywords by BM25, and equal matches by id. With
-        neither an embedding nor `words`, it lists the matching facts in id order.
+        A search by embedding ranks facts by cosine similarity, and a keyword search ranks them by
+        BM25. Facts that match equally well are ordered by id. If you pass neither `embedding` nor
+        `words`, the call returns the facts that match `where` and `subject`, in id order.
 
         Args:
             embedding: The embedding to find the nearest facts to. If the memory has `embed`, you
@@ -493,13 +501,14 @@ class Memory(AsyncResource):
                 list matches only an equal list. None also matches facts that lack the key.
             subject: Restricts the results to one subject.
             words: Keywords to search for. A fact matches if it contains at least one of them,
-                without stemming. If you pass the query as text, True searches for the words of that
-                text. If there is also an embedding, the two rankings are merged.
+                without stemming. If you pass text as `embedding`, `words=True` uses the words of
+                that text as the keywords. If there is also an embedding, the two rankings are
+                merged.
             offset: The number of results to skip, for pagination.
-            hops: How far to follow shared entities. With 1, the results are followed by up to
-                `limit` more facts that share an entity with them. Each further hop adds the
-                neighbours of those facts. The added facts are ranked and filtered like the first
-                results.
+            hops: Adds facts that mention the same entities as the results. With 1, up to `limit`
+                facts that share an entity with a result are appended to the results. With 2, facts
+                that share an entity with those added facts are appended too, and so on. The added
+                facts are ranked and filtered like the first results.
         """
         limit = checked_limit(limit)
         check_subject(subject)
@@ -525,7 +534,10 @@ class Memory(AsyncResource):
         return _facts(await self._search.related(entity, Query(None, limit, filters, subject)))
 
     async def stale(self, *, limit: int = 100, subject: str | None = None) -> list[Fact]:
-        """Return the facts whose sources have changed since they were derived, in id order."""
+        """Return the facts whose sources have changed since they were derived, in id order.
+
+        A fact's sources are the facts and documents that you passed as its `derived_from`.
+        """
         limit = checked_limit(limit)
         check_subject(subject)
         await self.start()
@@ -559,8 +571,8 @@ class Memory(AsyncResource):
     async def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
         """Undo a change in all stores.
 
-        If one of its facts has changed again since, the call raises `RevertConflict`, and undoes
-        nothing. For `tx`, see `remember`.
+        If a fact that the change affected has been changed again since then, the call raises
+        `RevertConflict`, and undoes nothing. For `tx`, see `remember`.
         """
         id = change.id if isinstance(change, MemoryChange) else checked_text(change, "change")
         await self._editor.revert(id, tx)
@@ -597,10 +609,12 @@ class Memory(AsyncResource):
         Missing embeddings are created too, if the memory has an embedding function or you pass
         `embed`, a function from one string to its embedding.
 
-        With `changed_since`, a repair also recomputes the embeddings of all facts that any process
-        on this journal has changed since that time. Use this after you have switched to a new
-        model, with a new table or collection. While your processes still used the old model, they
-        wrote their embeddings only to the old table or collection.
+        If you pass `changed_since`, a repair also recomputes the embeddings of all facts that have
+        changed since that time, in any process that uses this journal. You need this when you
+        switch to a new embedding model, and fill a new table or collection while your application
+        is running. Until you restart the application with the new model, it writes embeddings only
+        to the old table or collection. After the restart, repair again, and pass the time at which
+        you began to fill the new one.
         """
         from ._memory.comparison import MemoryComparison
 
@@ -617,9 +631,9 @@ class Memory(AsyncResource):
         """Delete everything that belongs to a subject. See `CoordinationService.erase`.
 
         If any process that uses this journal is changing the subject's facts, the call waits for
-        that change, and deletes its data too. The receipt's `left` reports data that cannot be
-        attributed to a subject: embeddings without a row, and LangGraph conversations without a
-        subject.
+        that change to finish, and also deletes the data that the change has written. The receipt's
+        `left` reports data that cannot be attributed to a subject: embeddings without a row, and
+        LangGraph conversations without a subject.
         """
         name: Any = str(subject) if isinstance(subject, UUID) or type(subject) is int else subject
         check_subject(name)

@@ -31,8 +31,9 @@ class ConfigSetting:
     """One setting, with its value and its source.
 
     `shown` is the value with secrets masked. `where` is "default", "mapping", "argument", the path
-    of the file, or the name of the environment variable. `through` is the file that the value was
-    read from, if it was set with `<key>_file`.
+    of the file, or the name of the environment variable. Some settings can be read from a separate
+    file, which you name in the setting `<key>_file`. For a value that was set in that way,
+    `through` is the path of that file.
 
     Examples:
         >>> config = CoordinationConfig.from_mapping(

@@ -262,8 +262,9 @@ class ServiceReads:
         """Call a function that reads several stores, retrying until its view is consistent.
 
         The returned result never reflects a partially committed transaction. The function may be
-        called several times. If it raises an exception while a transaction was committing, it is
-        called again too, because the partial commit could have caused the exception.
+        called several times. If the function raises an exception while a transaction is committing,
+        `read` calls it again instead of raising, because the partial commit could have caused the
+        exception.
 
         Args:
             function: An async function that reads the stores. It may use its own database driver.
@@ -297,8 +298,9 @@ class ServiceReads:
     def snapshots(self, *stores: Any, timeout_seconds: float = 30) -> Snapshots:
         """Open a consistent snapshot of several stores for an `async with` block.
 
-        `stores` are SQL stores or their names, and default to all stores of the service. To query a
-        store's snapshot, index the block's value with the store's name, as in
+        Pass SQL stores, or their names, as `stores`. If you pass none, the call uses all stores of
+        the service, which must then all be SQL stores. In `async with service.snapshots() as at`,
+        index `at` with a store's name to query that store's snapshot, as in
         `at["orders"].fetch(...)`. The block can keep reading for as long as it needs to, while
         other transactions write. Raises `LockTimeout` under the same conditions as `read`.
 

@@ -119,7 +119,9 @@ class ServiceInspection:
         return table
 
     async def locks_graph(self) -> WaitGraph:
-        """Return a graph of who is waiting for whose locks. Its diagram highlights deadlocks.
+        """Return a graph that shows which lock requesters are waiting for which lock holders.
+
+        If you display the graph in a notebook, the diagram highlights deadlocks.
 
         Raises `InvalidRequest` if a custom lock manager does not implement `wait_for_graph()`.
         """
@@ -184,8 +186,11 @@ class ServiceInspection:
         once at the start and once at the end.
 
         Watching stops when the coordination finishes, when the call is interrupted or cancelled, or
-        after `timeout` seconds. Without an id, it continues until the timeout. Returns the latest
-        record, or None if the id is unknown.
+        after `timeout` seconds. Returns the coordination's latest record, or None if the id is
+        unknown.
+
+        If you pass no `coordination_id`, the call displays an `Overview` of all coordinations until
+        it times out or is interrupted, and returns the latest overview.
         """
         from .._observe.history.overview import watch_all, watch_one
 

@@ -18,9 +18,10 @@ _PARTS = ("store", "role", "operations")
 class StorePart:
     """The role of one store in a plan.
 
-    `role` is "prepared", "only reads", "nothing to do" or "last resource". The last resource
-    commits without preparing, and the transaction commits if it does. In a coordination that has no
-    prepare phase, such as a saga, the role is "steps".
+    `role` is "prepared", "only reads", "nothing to do" or "last resource". The last resource is a
+    store that commits without preparing, after the other stores have prepared. The transaction
+    commits if that store's commit succeeds. In a coordination that has no prepare phase, such as a
+    saga, the role is "steps".
 
     Examples:
         >>> request = CoordinationRequest(
@@ -53,8 +54,9 @@ class CoordinationPlan(Printed):
     - "one_phase": the last resource is the only store.
 
     For a coordination that consists of steps, such as a saga, `plan` is the coordination type.
+
     `locks` lists the locks that the request takes before it starts, such as "exclusive
-    payments/order-7". It gets either all of them or none.
+    payments/order-7". The request acquires either all of these locks or none of them.
 
     Examples:
         >>> request = CoordinationRequest(

@@ -278,10 +278,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def start(self) -> None:
         """Open the journal and the stores, and run recovery. This method is idempotent.
 
-        A process may have died after deciding a transaction, but before the stores applied the
-        decision. This method waits until they have applied it, for at most
-        `timeouts.commit_phase_timeout_seconds`. If a store keeps failing, the method logs a warning
-        and returns.
+        An earlier process may have died after it recorded the decision to commit or abort a
+        transaction, but before the stores applied that decision. This method waits until the stores
+        have applied it, for at most `timeouts.commit_phase_timeout_seconds`. If a store keeps
+        failing, the method logs a warning and returns.
         """
         await self._ready()
 
@@ -292,13 +292,13 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         starts nothing more, and cancels the async functions that are still running.
 
         A function that is running in a thread cannot be cancelled. No other process takes over its
-        work until the function returns or this process exits. `close` returns without waiting for
-        it, and the service finishes closing in the background.
+        work until the function returns or this process exits. After the timeout, `close` returns
+        without waiting for the function, and the service finishes closing in the background.
 
         If you call `close` several times concurrently, all calls wait for the same shutdown.
 
-        Unfinished work stays in the journal, and is resumed by another process or the next start.
-        The stores are closed too, unless another service in this process uses them.
+        Unfinished work stays in the journal. Another process resumes it, or your service does when
+        it next starts. The stores are closed too, unless another service in this process uses them.
 
         If this call is cancelled, it stops waiting for coordinations, but still closes everything
         before it returns.
@@ -582,8 +582,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         this call does not stop the coordination. Call `wait_for` with its id to resume waiting.
 
         Args:
-            request: The operations, their stores and the protocol. If the journal already has this
-                request, its first result is returned, and no store is called.
+            request: The request to run. If you have already submitted the same request with the
+                same id, the call returns the earlier result from the journal, and calls no store.
         """
         if not isinstance(request, CoordinationRequest):
             request = converted_request(request)  # type: ignore[unreachable]
@@ -699,9 +699,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def explain(self, request: CoordinationRequest) -> CoordinationPlan:
         """Describe how a request would be run and why, without calling any store.
 
-        Raises `InvalidRequest` if the request is invalid. The plan may say that the request only
-        reads from a store. That is an estimate from the text of the operations. When the request
-        runs, the store itself reports whether it has changed anything.
+        Raises `InvalidRequest` if the request is invalid. If the plan says that the request only
+        reads from a store, that is an estimate, based on the text of the operations. When the
+        request runs, the store itself reports whether it has changed anything.
         """
         from .plan import CoordinationPlan
 
@@ -722,8 +722,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         Args:
             coordination_id: Identifies the transaction. If you repeat a block with the same id and
-                operations, nothing changes, and `tx.result` is the result of the first time.
-                Defaults to a new id.
+                operations, the operations are not applied again, and `tx.result` is the earlier
+                result. Defaults to a new id.
             coordination_type: The protocol to use.
             timeout_seconds: How long the transaction may take. Defaults to the setting
                 `timeouts.default_transaction_timeout_seconds`.
@@ -836,16 +836,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Hold a named lock for an `async with` block, which yields the `ActiveLock`.
 
         The lock applies to all services that use the same lock manager. By default, those are the
-        services that use the same journal. With `shared=True`, several blocks can hold the lock at
-        once, provided that all of them pass it.
+        services that use the same journal. Several blocks can hold the lock at the same time if all
+        of them pass `shared=True`.
 
         Transactions use the same locks: "stock/lamp" is the lock for the key "lamp" in the store
         "stock". A transaction that you start inside the block does not wait for the block's own
         lock. If that lock has been lost, the transaction raises `LockLost`.
 
-        The next holder of the lock waits until the requests that you made in the block have
-        finished, even if this process dies. It does not wait for workflow runs that you started
-        there, or for changes that are delivered in the background with "eventual" consistency.
+        If you start transactions or other coordinations inside the block, the next caller that
+        wants the lock waits until they have finished, even if this process dies. That caller does
+        not wait for workflow runs that you started in the block, or for changes that are delivered
+        in the background with "eventual" consistency.
 
         Entering the block can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
 
@@ -867,15 +868,16 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Make the stores accept the tokens of a lock manager that is new, empty or restored.
 
         Each lock has a fencing token, a number that increases with each grant. A store rejects a
-        token that is lower than one it has seen, so it rejects a manager that counts from the
-        beginning again.
+        write whose token is lower than one that it has already seen. If you replace the lock
+        manager, or if it loses its data or is restored from a backup, its tokens can start from a
+        lower number, and the stores then reject them. Call this method in that case.
 
         First stop the processes that still use the previous manager. This call briefly locks each
         store in turn, so it has to wait for the transactions that are using that store. If they
         have not finished after `timeout_seconds`, it raises `LockTimeout`.
 
-        Returns the names of the stores that it has reset. If a custom store checks tokens itself,
-        you must reset the tokens that it has saved.
+        Returns the names of the stores that it has reset. If you have written your own store that
+        checks fencing tokens, you must reset its saved tokens yourself.
 
         Examples:
             >>> service = CoordinationService({"notes": FileStore("notes")})
@@ -890,9 +892,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> CoordinationResult:
         """Wait for a coordination to finish. Raises `asyncio.TimeoutError` after `timeout`.
 
-        You can also wait for a request that has not started yet because it is still in the outbox
-        table of one of the stores. If `retry` makes several attempts for the id, this method
-        returns the result of the last one.
+        You can also wait for a request that you have written to a store's outbox table, even if the
+        service has not started that request yet. If you have passed the id to the `retry` method,
+        which can make several attempts, `wait_for` returns the result of the last attempt.
 
         Args:
             coordination_id: The id of a request or a workflow run.
@@ -956,9 +958,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
         """Decide manually whether a stuck coordination commits or aborts.
 
-        If a store has rejected a decision, fix the cause, and then pass "retry". The service sends
-        the decision to that store again. If the store still rejects it, `InvalidRequest` is raised
-        and nothing is recorded.
+        If the coordination is stuck because a store has rejected the decision to commit or abort,
+        fix the cause, and then pass "retry" as `outcome`. The service sends the decision to that
+        store again. If the store still rejects it, `InvalidRequest` is raised and nothing is
+        recorded.
 
         Args:
             coordination_id: The id that `stuck` lists.
@@ -1019,8 +1022,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> int:
         """Retry the parked steps that match the filters, and return their number.
 
-        The call retries the parked steps of all workflow runs, and all parked projections. The step
-        of any other coordination is retried only if this process is running that coordination.
+        A step is parked if it has exhausted its retries and is waiting for an operator. The call
+        retries the steps of workflow runs, whichever process runs them. It also retries parked
+        projections, which are stores that have stopped at an event that they could not apply. A
+        step of any other coordination, such as a saga, is retried only if this process is running
+        that coordination.
 
         Args:
             store: Retry only the steps of this store.
@@ -1063,7 +1069,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
         """Return a coordination's current state or final result, or None if it is unknown.
 
-        If `retry` has made several attempts for the id, this is the status of the latest one.
+        If you have passed this id to the `retry` method, which can make several attempts, the
+        result is the status of the latest attempt.
 
         Args:
             coordination_id: The id of a running or finished request.

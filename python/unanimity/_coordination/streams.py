@@ -138,7 +138,10 @@ class EventStreams(ServiceInspection):
         return Snapshot(stream_id, version, state, utc_time(taken_at))
 
     async def projections(self) -> list[ProjectionRecord]:
-        """Return how far each store that implements `apply_event` has got in applying events."""
+        """Return the progress of each projection, such as the last event that it has applied.
+
+        A projection is a store that implements `apply_event`, and so derives its data from events.
+        """
         rows = await self._call_coordinator(Streams.projections)
         from .._observe.history.streams import ProjectionRecord
 

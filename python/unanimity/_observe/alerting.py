@@ -61,7 +61,10 @@ class LogAlerting(IAlertingService):
     async def send_alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]
     ) -> None:
-        """Log an alert. If no handler is configured, also print warnings and above to stderr."""
+        """Log an alert.
+
+        If no logging handler is configured, "high" and "medium" alerts are also printed to stderr.
+        """
         level = level_of(severity)
         if level >= logging.WARNING and _has_only_null_handlers(self.logger):
             print(f"{plain(title)}: {plain(message)}", file=sys.stderr)

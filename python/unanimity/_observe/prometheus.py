@@ -93,8 +93,9 @@ class PrometheusMetrics(IMetricsCollector):
 
     A service that is created without a collector has one of these as `service.metrics`. If several
     services share a collector, their counts are summed. Your program can also add its own metrics.
-    Once a metric has `max_label_sets` distinct sets of label values, further ones are aggregated
-    under the value "_other".
+
+    Each metric can have up to `max_label_sets` different combinations of label values. Any further
+    combinations are counted together in one series, in which every label has the value "_other".
 
     Examples:
         >>> metrics = PrometheusMetrics()
@@ -244,7 +245,8 @@ class PrometheusMetrics(IMetricsCollector):
     def watch(self, service: Measured) -> None:
         """Include a service's metrics, even if the service was created with another collector.
 
-        You can also watch a cluster node that has no service.
+        To include the metrics of a cluster node that no service uses, pass its
+        `RaftConsensusService`.
         """
         numbers = getattr(service, "_engine_metrics", None)
         if not isinstance(numbers, EngineMetrics):

@@ -34,9 +34,9 @@ _RESERVED_HEADERS = ("content-type", "content-length", "host", "user-agent")
 class WebhookAlerting(IAlertingService):
     """An alerting service that posts alerts to a URL as JSON, in order, from a background thread.
 
-    A 2xx response counts as success. After no response, or status 5xx, 408, 425 or 429, the request
-    is retried with exponential back-off. After any other response, the alert is dropped and logged.
-    The constructor raises ConfigError if an argument is invalid.
+    A 2xx response counts as success. If there is no response, or if the status is 5xx, 408, 425 or
+    429, the request is retried with exponential back-off. After any other response, the alert is
+    dropped and logged. The constructor raises ConfigError if an argument is invalid.
 
     Args:
         url: The http or https URL to post to.

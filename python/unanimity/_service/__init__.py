@@ -163,20 +163,23 @@ class ICoordinationService(ABC):
 class CoordinationService(AuditedService, ICoordinationService):
     """Coordinates atomic transactions, sagas and workflows across several stores.
 
-    The service starts on first use. Use it in `async with`, or call `close()`, to close it.
+    The service starts on first use. When you have finished with it, call `close()`. If you use it
+    in an `async with` block, it is closed when the block exits.
 
-    If you pass a `RaftConsensusService` and no `journal`, the cluster stores the journal. If this
-    process then dies, a service on another node finishes its transactions, provided that it has the
-    same stores. If you pass a `journal` as well, the cluster stores only the decisions to commit or
-    abort.
+    If you pass a `RaftConsensusService` as `consensus_service`, and pass no `journal`, the Raft
+    cluster stores the journal. If this process then dies, a service on another node finishes its
+    transactions, provided that it has the same stores. If you pass a `journal` as well, the cluster
+    stores only the decisions to commit or abort.
 
     Args:
         stores: Maps the names that requests use to store objects. A store is one of the classes in
             `unanimity.stores`, or any object with the methods of `IStorageStore`, sync or async.
         consensus_service: Records each decision to commit or abort, usually in a cluster, before
-            any store receives it. Without one, a decision is final once it is in the journal.
-        lock_manager: Grants the locks of `strong` transactions and of `lock`. By default, the
-            services that use one journal share their locks.
+            the decision is sent to any store. Without a consensus service, a decision is final once
+            it is in the journal.
+        lock_manager: Grants the locks that the `lock` method takes, and those that transactions
+            with "strong" consistency take on their keys. By default, the services that use one
+            journal share their locks.
         event_bus: Receives the service's events, such as `COORDINATION_COMPLETED`. Any object with
             a `publish_event` method will do.
         metrics_collector: Receives the service's metrics, through `increment_counter` and
@@ -327,9 +330,10 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Create a service from a YAML file, a mapping, or a `CoordinationConfig`.
 
         If a setting is given more than once, `overrides` take precedence over environment
-        variables, and those over the file. A setting that is not given keeps its default. An
-        override is either a configuration key, such as `timeouts={"prepare_phase_timeout_seconds":
-        5}`, or a constructor argument, such as `lock_manager=` or `workflows=`.
+        variables, and environment variables take precedence over the file. A setting that is not
+        given keeps its default. An override is either a configuration key, such as
+        `timeouts={"prepare_phase_timeout_seconds": 5}`, or a constructor argument, such as
+        `lock_manager=` or `workflows=`.
 
         If the configuration describes components, such as a lock manager or an event bus, the
         service creates, starts and closes them.
@@ -352,8 +356,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     def blocking(self) -> BlockingService:
         """A synchronous view of this service, for example for plain `def` endpoints.
 
-        It has the methods of the service in `unanimity.sync`, and runs them on this service's event
-        loop.
+        It has the same methods as `unanimity.sync.CoordinationService`, and runs them on this
+        service's event loop.
         """
         from .blocking import CoordinationService as BlockingService
 
@@ -375,7 +379,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         the workflow in its `workflows=[...]`, which need not be this one.
 
         Args:
-            workflow: A function with `@durable.workflow`, the result of its `options(...)`, or a
+            workflow: A function that is decorated with `@durable.workflow`, or the result of
+                calling `options(...)` on such a function. To start a workflow by its name, pass
                 `durable.remote(name)`.
             *args: The workflow's positional arguments, which are recorded in the journal.
             id: Identifies the run. Defaults to a new id.
@@ -428,7 +433,7 @@ class CoordinationService(AuditedService, ICoordinationService):
             labels: Only runs that have all of these labels.
             since: Only runs that were started at this time or later.
             until: Only runs that were started before this time.
-            reason: The reason that each run receives.
+            reason: The reason for the cancellation, which is passed to each run.
             dry_run: If True, the call counts the runs that it would cancel, and changes nothing.
             progress: A function that receives the `BulkResult` so far. It is called once the
                 matching runs have been counted, before any is changed, and again after every 200
@@ -481,9 +486,12 @@ class CoordinationService(AuditedService, ICoordinationService):
         `until` apply to the time at which a run finished. For `from_step`, `keep` and `allow`, see
         `WorkflowRun.rerun`.
 
-        A run that has already been rerun is skipped. By default, only failed runs are selected, and
-        runs that were cancelled, replaced or aborted are skipped. To rerun those, pass
-        `state="cancelled"`.
+        A rerun is a new run that repeats a finished one. A run that has already been rerun is
+        skipped.
+
+        By default, only failed runs are selected. To rerun cancelled runs, pass
+        `state="cancelled"`. That state includes runs that were aborted, and runs that a newer run
+        has replaced because their workflow has `replace=True`.
         """
         from .._workflows.client.bulk_actions import Selection, rerun_all
         from .._workflows.client.reruns import Answers
@@ -510,9 +518,10 @@ class CoordinationService(AuditedService, ICoordinationService):
         UTC by default. The workflow receives the scheduled time, followed by `args` and `kwargs`.
         If a schedule with this `id` exists, the call changes its definition.
 
-        A scheduled time is missed if no process is running, or if the previous run has not
-        finished. `missed` says which of those times get a run later: "last" for only the latest
-        one, "all" or "none".
+        If no process is running at a scheduled time, or if the previous run has not finished by
+        then, that time is missed. `missed` controls how the schedule catches up. With "last", it
+        starts one run, for the latest missed time. With "all", it starts a run for each missed
+        time. With "none", it skips the missed times.
         """
         from .._workflows.client.schedules import check_unambiguous, define, times_of
 
@@ -550,7 +559,10 @@ class CoordinationService(AuditedService, ICoordinationService):
         return await list_queues(self)
 
     def draft(self, title: str) -> ServiceDraft:
-        """Begin a draft, which collects changes for review. In a workflow, use `durable.Draft`."""
+        """Begin a draft, which collects changes so that a person can review them first.
+
+        Inside a workflow, use `durable.Draft` instead of this method.
+        """
         from .._governance.drafts.draft import ServiceDraft
 
         return ServiceDraft(self, title)
@@ -564,8 +576,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> list[Proposal]:
         """List drafts, newest first. By default, only those that await a decision are listed.
 
-        To list the drafts that were proposed to one group, pass its name as `reviewers`. To list
-        drafts in any state, pass `state=None`.
+        To list only the drafts for one group of reviewers, pass the same `reviewers` name that was
+        passed to the drafts' `propose` method. To list drafts in any state, pass `state=None`.
         """
         from .._governance.drafts.proposal import Proposal, find_drafts
         from .._views.viewed import ViewedList
@@ -587,22 +599,25 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Copy some data before an `async with` block, and restore it if the block fails.
 
         Use this for a library that writes with its own clients, and so cannot join a transaction.
-        You name the data that the block may change, which is called its parts. If the block raises
-        or its process dies, the parts are restored before other blocks or transactions can use
-        them. Readers can see the block's changes before it ends. Open and close the library's
-        clients inside the block. The journal must be a file.
+        Pass the data that the block may change as `parts`. A part is a portion of one store, such
+        as a folder or some rows of a table. If the block raises or its process dies, the parts are
+        restored before other blocks or transactions can use them.
+
+        Other readers can see the block's changes before the block ends. Open and close the
+        library's clients inside the block. The journal must be a file.
 
         This is safe only under the rules in `docs/how-to/existing-code.md`, because a restore also
         undoes whatever other code has written to the parts.
 
         Entering the block raises `InvalidRequest` if the service would be unable to restore a part
-        exactly. If a restore fails, the block raises `StoreError`. Later blocks raise it too, until
-        the restore has succeeded.
+        exactly. If a restore fails, the block raises `StoreError`. Later blocks that use the same
+        parts also raise `StoreError`, until the restore has succeeded.
 
         Args:
             name: The name of the block. Blocks with the same name run one at a time.
             *parts: The data that the block may change, from the `part` method of each store.
-            timeout_seconds: How long to wait for other work that uses the name or the parts.
+            timeout_seconds: How long to wait before entering the block, if another block has the
+                same name, or if another block or a transaction is using the parts.
 
         Examples:
             >>> from pathlib import Path
@@ -617,9 +632,11 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def replaced_by(self, coordination_id: str) -> list[dict[str, Any]]:
         """Return the data that was overwritten when a failed `protect` block was undone.
 
-        The service restores a block's data in a transaction. Pass the id of that transaction, which
-        you find in the log messages and in `history`. Each item of the result is an operation. To
-        write the item's data back, call `tx.add(**operation)`.
+        When a block fails, the service restores its data in a transaction whose id starts with
+        "unanimity.restore-". Pass that id, which you find in the log messages and in `history`.
+
+        The result is a list of operations, each of which writes back an item that the restore has
+        overwritten or deleted. To apply one, call `tx.add(**operation)` in a transaction.
         """
         path = self._blocks().replaced().get(checked_text(coordination_id, "coordination_id"))
         if path is None:
@@ -669,7 +686,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.
 
         A coordination counts as stuck if it has made no progress for `after_seconds`. A parked
-        step, which is waiting for an operator, is listed however recently it was parked.
+        step, which is a step that is waiting for an operator, is always listed, regardless of
+        `after_seconds`.
         """
         from .._operate.control.stuck_work import find_stuck
 

@@ -78,7 +78,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     authentication, only loopback addresses are allowed, unless you pass `insecure=True`.
 
     Args:
-        node_id: This node's id, or its "host:port" if it has no explicit id.
+        node_id: This node's id in `cluster_nodes`. If the node is listed there without an id, pass
+            its "host:port".
         cluster_nodes: The initial nodes, each as "host:port" or "id=host:port". Use the same list
             on every node.
         election_timeout_ms: How long to wait for a leader before starting an election.
@@ -195,9 +196,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def close(self) -> None:
         """Stop the node, and close the log. Idempotent.
 
-        A service that uses this node may still be running a step after it was closed. The node then
-        stops only when that step has finished. If it stopped earlier, another node would run the
-        same step at the same time.
+        If you have closed a service that uses this node, one of its steps may still be running. In
+        that case, the node stops only when the step has finished. If it stopped earlier, another
+        node would take over, and run the same step at the same time.
         """
         if self._closed:
             return
@@ -259,8 +260,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def add_node(self, node: str) -> None:
         """Add a node, given as "id=host:port". It becomes a voter once it has caught up.
 
-        You can call this on any node. When you start the new node, list both it and the current
-        nodes in its `cluster_nodes`.
+        You can call this on any node. When you start the new node, its `cluster_nodes` must list
+        the current nodes and the new node itself.
         """
         await self._call(self._native.add_node, checked_text(node, "node"))
 

@@ -116,7 +116,7 @@ class Transaction:
     @overload
     def on(self, store: OffersOperations[_Offered]) -> _Offered: ...
     def on(self, store: Any) -> Any:
-        """Return a store's operations as methods. Calling one adds it to the transaction.
+        """Return an object whose methods, such as `put`, add operations for one store.
 
         `store` is one of the service's store objects, or its name. Nothing changes until the block
         exits. Each store's methods are listed in `docs/reference/participants.md`.
@@ -245,10 +245,10 @@ class Transaction:
         If the connection already has an open transaction, for example after a read, everything in
         it becomes part of this transaction.
 
-        When the block exits, the other stores prepare their changes. The service then writes a row
-        that records the decision to commit on your connection, and commits the connection. If the
-        block raises or a store cannot prepare, the service rolls the connection back. Do not commit
-        or roll back yourself.
+        When the block exits, the other stores prepare their changes. The service then uses your
+        connection to write a row that records the decision to commit, and commits the connection.
+        If the block raises or a store cannot prepare, the service rolls the connection back. Do not
+        commit or roll back the connection yourself.
         """
         from .enlist import EnlistedTransaction, store_to_enlist
 

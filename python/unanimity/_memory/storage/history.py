@@ -24,7 +24,10 @@ _UNKNOWN = ""
 
 @dataclass(frozen=True)
 class FactVersion:
-    """One version of a fact. `since` is when it took effect, or None if it predates the history.
+    """One version of a fact.
+
+    `since` is the time at which the version took effect. It is None if the version was stored
+    before you enabled `history`.
 
     Examples:
         >>> from datetime import date, datetime, timezone

@@ -189,13 +189,13 @@ class CoordinationRecord(Drawn):
 
     @property
     def is_saga(self) -> bool:
-        """Whether it is a saga whose steps can be drawn."""
+        """Whether the coordination is an orchestrated saga. False for a choreographed one."""
         return self.coordination_type is CoordinationType.SAGA_ORCHESTRATION
 
     def timeline(self) -> Timeline:
         """Return what happened in the coordination, in chronological order.
 
-        If you display the list, it is drawn with one lane for each store.
+        If you display the result in a notebook, it is drawn as a chart with one row for each store.
         """
         return timeline_of(self)
 
@@ -255,7 +255,8 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
     def to_pandas(self, rows: str = "coordinations") -> Any:
         """Return a DataFrame. Requires pandas.
 
-        It has one row per coordination, unless `rows` is "stores", "operations" or "steps".
+        By default, it has one row per coordination. To get one row for each store, operation or
+        step of each coordination, pass "stores", "operations" or "steps" as `rows`.
         """
         return to_pandas(*frame_of(self._records, rows))
 
@@ -275,7 +276,12 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
 
 @dataclass(frozen=True, repr=False)
 class RecoveryReport(Viewed):
-    """The result of a recovery: lists of coordination ids.
+    """The ids of the coordinations that `recover` has handled, grouped by result.
+
+    `committed` and `aborted` list those that have finished with that outcome. `compensated` lists
+    the sagas whose steps were undone. `resumed` lists work that continues in the background:
+    workflow runs, and coordinations whose decision has not reached every store yet. `in_doubt`
+    lists those that have no decision yet, or are waiting for an operator.
 
     Examples:
         >>> await memory_service(["stock"]).recover()

@@ -46,7 +46,7 @@ class TimelineEntry:
 class Timeline(list[TimelineEntry], Drawn):
     """A list of what happened in a coordination, in chronological order.
 
-    If you display it, it is drawn with one lane for each store.
+    If you display it in a notebook, it is drawn as a chart with one row for each store.
 
     Examples:
         >>> service = memory_service(["stock"])

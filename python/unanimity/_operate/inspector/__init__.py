@@ -78,7 +78,11 @@ class Inspector(ServiceInspection):
         return result
 
     async def overview(self) -> DeploymentOverview:
-        """Show the counts, the open and stuck work, the locks, the cluster and the queues."""
+        """Return a summary of the deployment.
+
+        It has the number of coordinations in each state, the unfinished and the stuck work, the
+        locks, the status of the cluster, and the queues.
+        """
         return await self._read(DeploymentOverview)
 
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
@@ -100,7 +104,8 @@ class Inspector(ServiceInspection):
     async def list_active_coordinations(self) -> list[str]:
         """List the ids of the unfinished coordinations of all processes.
 
-        Workflow runs that were unloaded from memory during a long wait are not listed.
+        A workflow run that waits for a long time is unloaded from its process's memory, and is then
+        not listed. To list such runs too, use `runs`.
         """
         records = await self._read(lambda it: open_coordinations(it.reader, ALL))
         return [record.coordination_id for record in records]
@@ -110,7 +115,10 @@ class Inspector(ServiceInspection):
         return StuckWork((await self._read(lambda it: it.open_work(after_seconds))).stuck)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
-        """List the lock holders and the waiters. The table's `note` says if it is incomplete."""
+        """List the lock holders and the waiting requests, for one resource or for all.
+
+        If the list may be incomplete, the `note` attribute of the returned table says why.
+        """
         if resource_id is not None:
             checked_text(resource_id, "resource_id")
         table = (await self._read(read_locks)).table()
@@ -118,7 +126,10 @@ class Inspector(ServiceInspection):
         return table
 
     async def locks_graph(self) -> WaitGraph:
-        """Return the wait-for graph. Raises `LockError` if the waiters cannot be read."""
+        """Return a graph that shows which lock requesters are waiting for which lock holders.
+
+        Raises `LockError` if the inspector cannot read the waiting requests.
+        """
         return (await self._read(read_locks)).graph()
 
     async def cluster(self) -> ClusterStatus | None:
