@@ -192,18 +192,20 @@ def workflow(
         name: The name under which runs are recorded. Set it to keep the old name when you rename
             the function.
         queue: The queue in which each run waits for a slot.
-        key: The name of the parameter that identifies a tenant or a subject. A run's value for that
-            parameter is its key. Queues, debouncing, `replace` and `join` apply to each key
-            separately.
+        key: The name of the parameter by which runs are grouped, such as "tenant". The argument
+            that a run gets for that parameter is the run's key. Queues, debouncing, `replace` and
+            `join` apply to each key separately.
         debounce_seconds: Delays each run by this long. If you start another run with the same key
-            meanwhile, only the newer run is executed, and the delay begins again.
-        debounce_max_seconds: Limits the total delay. Debouncing ends this long after the first
-            start, even if further starts keep arriving.
+            during the delay, only the newer run is executed, and the delay begins again.
+        debounce_max_seconds: Limits the total delay. If runs with the same key keep being started,
+            the newest one is executed this long after the first one was started.
         replace: Whether starting a run cancels the unfinished run that has the same key.
         join: Whether a new run joins the unfinished run that has the same key, instead of being
-            executed. The new run's handle then acts on that run, and its messages go there. If the
-            function returns without reading such a message, it is called again, provided that it
-            has called `receive` for that topic before.
+            executed. Messages that you send to the new run then go to the unfinished run, and the
+            new run's handle acts on that run: `result()`, for example, returns its result. If the
+            workflow function returns while such a message is unread, the service calls the function
+            again, so that it can read the message. This happens only if the function has called
+            `receive` for the message's topic before.
         timeout_seconds: If a run has not finished within this time, it is cancelled, and fails with
             `WorkflowTimedOut`. The time counts from the run's start, or from its `start_at` if it
             has one.
@@ -276,8 +278,8 @@ def step(
 
     Once its result is recorded, the step is not called again. If it raises, it is retried up to
     `max_retries` times, with the delays of `backoff`, and then the workflow receives the error.
-    Errors in `permanent` are not retried. By default, a step is retried three times. An attempt
-    that fails because a server is unreachable or overloaded does not count toward that default.
+    Errors in `permanent` are not retried. If you do not set `max_retries`, a step is retried three
+    times, not counting the attempts that fail because a server is unreachable or overloaded.
 
     If the process crashes before the result is recorded, the step runs again. Pass
     `idempotency_key()` to external services, such as a payment provider, so that they can recognize
@@ -291,22 +293,24 @@ def step(
             succeeded.
         pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
             succeeded.
-        read_only: Whether the step changes nothing, like a call to a model. When a run resumes,
-            changed code may call a finished step with different arguments. That normally parks the
-            run, but a read-only step returns its recorded result instead.
-        max_retries: How often a failed step is retried.
+        read_only: Whether the step changes nothing, like a call to a model. If a replay calls a
+            finished step with different arguments, for example after a code change, the run is
+            normally parked: it waits for corrected code. A read-only step returns its recorded
+            result instead, and the run continues.
+        max_retries: How many times a failed step is retried.
         timeout_seconds: How long each attempt may take.
         permanent: The exception classes that are not retried.
         name: The name under which calls are recorded. Set it to keep the old name when you rename
             the function.
         backoff: The delays between attempts.
         queue: The queue in which each attempt waits for a slot.
-        key: The name of the parameter that identifies a tenant or a subject, for the queue's
-            `max_per_key`. By default, the step has the same key as its run.
-        in_doubt: For a pivot, the exception classes after which it is unknown whether the step took
-            effect, in addition to timeouts and lost connections. Usually `(Exception,)`. If such a
-            pivot has no retries left and no compensation, the run waits for an operator. An
-            exception that also matches `permanent` counts as permanent.
+        key: The name of the parameter by which calls are grouped for the queue's `max_per_key`,
+            such as "tenant". By default, the step has the same key as its run.
+        in_doubt: For a pivot, the exception classes that leave it unknown whether the step took
+            effect. Timeouts and lost connections always count as such errors. The usual value is
+            `(Exception,)`. If the outcome is still unknown after the last retry, and the pivot has
+            no compensation, the run waits for an operator. An exception that also matches
+            `permanent` counts as permanent.
 
     Examples:
         >>> from unanimity import durable
@@ -358,13 +362,14 @@ def call(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
 ) -> Coroutine[Any, Any, Any]:
-    """Call a function without arguments as a step, and record `name` and the result.
+    """Run `function()` as a step called `name`, and record its result.
 
     Use this if a step needs values that the journal cannot store: the function can take them from
     its enclosing scope. The call cannot have a compensation. The options are those of `step`.
 
-    The journal also records a digest of the strings, bytes, integers and UUIDs that the function
-    takes from its scope. `WorkflowRun.rerun` uses the digest to recognize the call.
+    The journal also records a hash of the strings, bytes, integers and UUIDs that the function
+    takes from its scope. If you repeat the run with `WorkflowRun.rerun`, the hash tells the new run
+    which recorded call corresponds to this one.
 
     Examples:
         >>> from unanimity import durable
@@ -455,9 +460,11 @@ def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]
     """Refer to a workflow by its name, to start, schedule or call it without importing its code.
 
     The process that executes the workflow, the worker, checks the arguments and applies the options
-    of the workflow's decorator. If the workflow has a queue, the run normally enters it only when a
-    worker first reads the run. Pass the queue's name as `queue` to have the run take its place at
-    once.
+    of the workflow's decorator.
+
+    If the workflow has a queue, the caller does not know that, so the run normally enters the queue
+    only after a worker has read the run from the journal. To have the run enter the queue
+    immediately, pass the queue's name as `queue`.
 
     Examples:
         >>> from unanimity import durable
@@ -520,8 +527,9 @@ def _in_run(name: str, function: Callable[..., Any], *arguments: Any) -> Awaitab
 def publish(stream: str, value: Any) -> Awaitable[None]:
     """Append a value to a stream of the current run, from the workflow or from one of its steps.
 
-    This call does not wait until the value is on disk. Once it is, any process can read it with
-    `WorkflowRun.follow` or `WorkflowRun.latest`. In a synchronous function, omit the `await`.
+    This call does not wait until the value is on disk. Once the value is on disk, any process can
+    read it with `WorkflowRun.follow` or `WorkflowRun.latest`. In a synchronous function, omit the
+    `await`.
 
     Args:
         stream: The name that readers pass to `follow` or `latest`.
@@ -566,8 +574,9 @@ def transaction(
     """Change several stores atomically, as one step that takes effect exactly once.
 
     Use it either as a block, `async with durable.transaction() as tx`, or as a decorator, with or
-    without parentheses. A decorated function receives the transaction as its first argument. Unlike
-    a block, it can also read data, lock keys and enlist a connection.
+    without parentheses. A decorated function receives the transaction as its first argument. Use
+    the decorator if the transaction has to read data, call `tx.lock` or call `tx.enlist`, because a
+    block cannot do that.
 
     You can define a second transaction that undoes the first if the workflow fails. It also takes
     effect exactly once. In a block, add its operations to `tx.compensation`. With the decorator,
@@ -646,7 +655,9 @@ class saga:  # noqa: N801
 
 
 def sleep(seconds: float | timedelta) -> Awaitable[None]:
-    """Sleep for the given time, which can span days and restarts. `asyncio.sleep` does the same.
+    """Sleep for the given time, even for days. The sleep continues after a restart.
+
+    In a workflow function, `asyncio.sleep` behaves in the same way.
 
     Examples:
         >>> from unanimity import durable
@@ -682,8 +693,8 @@ def receive(
 ) -> Awaitable[Any]:
     """Wait for a message that was sent to this run with `service.send`, and return its value.
 
-    If a message has arrived before this call, the call returns it at once. With `kind`, such as a
-    dataclass, the value is converted to that type, and a message that does not match is skipped
+    If a message has arrived before this call, the call returns it immediately. With `kind`, such as
+    a dataclass, the value is converted to that type, and a message that does not match is skipped
     with a warning. Raises `TimeoutError` after `timeout_seconds`.
 
     Args:
@@ -851,12 +862,13 @@ def info() -> WorkflowInfo:
 def heartbeat(checkpoint: Any = ...) -> None:
     """Report that a step is making progress, which restarts its `timeout_seconds`. Do not await it.
 
-    If the step should stop, this function raises a `BaseException`. That happens if the attempt was
-    cancelled or has timed out, or if the service is closing and `timeouts.drain_seconds` have
-    passed.
+    If the step should stop, this function raises an exception that derives from `BaseException`, so
+    that `except Exception` does not catch it. That happens if the attempt was cancelled or has
+    timed out, or if the service is closing and `timeouts.drain_seconds` have passed.
 
-    To save the step's progress, pass a `checkpoint`. The journal records the latest one at most
-    every ten seconds, and when the attempt ends. The next attempt finds it in `info().checkpoint`.
+    To save the step's progress, pass a `checkpoint`. The latest checkpoint is written to the
+    journal at most once every ten seconds, and again when the attempt ends. The next attempt finds
+    it in `info().checkpoint`.
 
     Examples:
         >>> from unanimity import durable

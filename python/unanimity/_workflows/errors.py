@@ -8,7 +8,8 @@ from .._exceptions import UnanimityError
 class StepFailed(UnanimityError):
     """A step or a workflow raised an error whose class is not loaded in this process.
 
-    A rerun that cannot continue safely also fails with this error; see `WorkflowRun.rerun`.
+    The original exception cannot be recreated here, so you get this one instead. A rerun that
+    cannot continue safely also fails with this error; see `WorkflowRun.rerun`.
 
     Examples:
         >>> from unanimity import durable

@@ -24,12 +24,16 @@ _KEYS_SHOWN = 5
 
 @dataclass(frozen=True)
 class KeyChange:
-    """The value of a key or a fact before and after a change. None means that it does not exist.
+    """The value of a key or a fact before and after a change.
+
+    `before` is None if the change creates the key, and `after` is None if the change deletes it.
 
     For some operations, such as SQL statements, the values are unknown. `operation` then has the
-    operation's fields. For a `put`, it has only the additional fields, such as `ttl_seconds`. If
-    `is_checked` is False, the draft cannot detect that this data has changed since it was
-    collected.
+    operation's fields. For a `put`, `operation` has only the fields other than the key and the
+    value, such as `ttl_seconds`.
+
+    Normally, a draft is not applied if someone else has changed its data since `add` was called. If
+    `is_checked` is False, the draft cannot detect such a conflict for this change.
 
     Examples:
         >>> from unanimity.durable import KeyChange

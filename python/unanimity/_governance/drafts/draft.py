@@ -92,7 +92,8 @@ class ServiceDraft:
     async def apply(self) -> None:
         """Apply the changes without a review, exactly once.
 
-        If the data that they rely on has changed since, this raises `DraftOutdated` instead.
+        If the data that the changes rely on has changed since `add` was called, this raises
+        `DraftOutdated` instead.
         """
         async with self._next_turn():
             check_applied(await (await self._open()).apply())

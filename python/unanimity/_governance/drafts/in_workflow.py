@@ -50,6 +50,9 @@ _RECORDED_COLUMNS = (
 class DraftDecision:
     """The result of `Draft.ask`. `state` is "approved", "rejected", "expired" or "erased".
 
+    "expired" means that nobody decided within `timeout_seconds`. "erased" means that the draft
+    contained a person's data, and `erase` has deleted it.
+
     Examples:
         >>> from unanimity.durable import DraftDecision
         >>> DraftDecision("rejected", "ann", reason="not a duplicate").approved
@@ -217,7 +220,8 @@ class Draft:
     def apply(self) -> Awaitable[None]:
         """Apply the changes atomically and exactly once.
 
-        If the data that they rely on has changed since, this raises `DraftOutdated` instead.
+        If the data that the changes rely on has changed since `add` was called, this raises
+        `DraftOutdated` instead.
         """
 
         async def apply() -> None:

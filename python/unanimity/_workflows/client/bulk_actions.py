@@ -61,11 +61,14 @@ class BulkResult:
 
     `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
-    the reasons for the first 20 failures, by run id. If a run's pivot has begun, the run may
-    complete although you cancel it, so it counts as skipped.
+    the reasons for the first 20 failures, by run id. If you cancel a run whose pivot step has
+    already begun, the run may still complete, so it is counted in `skipped`.
 
     `note` explains a result that might mislead you. For example, if you misspell a workflow's name,
-    it says that the journal has no run of that workflow. For `cleanup`, see `RerunPlan`.
+    the note says that the journal has no run of that workflow.
+
+    After `rerun_workflows`, `cleanup` names the calls that the original runs made while they were
+    handling their errors, as described for `RerunPlan`.
 
     Examples:
         >>> service = memory_service(workflows=[])

@@ -30,8 +30,8 @@ class QueueHandle:
     A change is stored in the journal, so it applies in every process, and survives deployments. It
     affects all runs and step attempts that the queue has not started yet.
 
-    The journal records the `reason` for each change, and who made it. That is the name that you
-    pass as `by`, or by default the user who runs this process.
+    The journal records the `reason` for each change, and who made the change. Pass that person's
+    name as `by`. It defaults to the user who runs this process.
 
     Examples:
         >>> from unanimity import durable

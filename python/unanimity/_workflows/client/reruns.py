@@ -99,10 +99,14 @@ class RerunPlan(Printed):
     The rerun also executes any calls that the original did not get to, but the plan cannot list
     those.
 
-    `dropped_messages` has the topics of the messages that the rerun would not receive, because they
-    may be responses to calls that it executes again. `cleanup` names the calls with which the
-    original changed something while it was handling its error. The rerun does not undo those
-    changes.
+    A rerun normally receives the original run's messages again. It does not receive those that may
+    be responses to a call that it executes again. `dropped_messages` has the topics of those
+    messages.
+
+    `cleanup` names the calls that the original run made while it was handling its error, such as a
+    refund in an `except` block. Read-only calls are not listed. The rerun does not undo these
+    calls. If one of them has undone a step, pass that step's name as `from_step` to execute it
+    again.
 
     Examples:
         >>> from unanimity import durable

@@ -88,9 +88,9 @@ class WorkflowFailure:
 class WorkflowStep:
     """A step, transaction, child workflow or compensation that a run has started.
 
-    `error` and `traceback` are those of its most recent error, and are None once it has succeeded.
-    `failures` describes its first failed attempt and the last 20. `errors` has a (time, error) pair
-    for each of the last 20.
+    `error` and `traceback` describe the step's most recent error, and are None once the step has
+    succeeded. `failures` describes the first failed attempt and the last 20 failed attempts.
+    `errors` has a (time, error) pair for each of those last 20.
 
     `kind` is "step", "transaction", "child" or "compensation". `is_reused` is True if the run is a
     rerun that took this outcome from the original run, without making the call. `checkpoint` is the
@@ -133,7 +133,7 @@ class WorkflowStep:
 
     @property
     def result(self) -> Any:
-        """The result, like `arguments`. None unless the step has completed."""
+        """The result as plain data, with credentials masked. None unless the step completed."""
         return self._values[1]
 
     @cached_property
@@ -186,27 +186,30 @@ class WorkflowMessage:
 
 @dataclass(frozen=True)
 class WorkflowDescription(Drawn):
-    """A run at one moment. Notebooks display it as a timeline and a table of its steps.
+    """A snapshot of a run. Notebooks display it as a timeline and a table of its steps.
 
     `state` is one of the states that `unanimity list --runs` shows, such as "running" or "parked".
     `message` says what the run is waiting for, or why it is parked or has failed. `children` has
-    the ids of its child workflows, and `parent` that of the run that started it as a child. If the
-    run has finished, `unread` counts the messages that it never received, by topic.
+    the ids of its child workflows, and if the run is itself a child, `parent` is the id of the run
+    that started it. If the run has finished, `unread` counts the messages that it never received,
+    by topic.
 
     `generation` counts the run's calls of `continue_as_new`. `steps` and `messages` cover only the
     time since the last such call. `streams` counts the values published to each stream. `queue` is
-    the queue in which the run or one of its steps is waiting. If debouncing or `join=True` has left
-    this run's work to another run, `joined` is the id of that run.
+    the queue in which the run or one of its steps is waiting. If another run does the work in place
+    of this one, because of `debounce_seconds` or `join=True`, `joined` is the id of that other run.
 
-    `traceback` belongs to the error in `message`. `failures` lists the errors of the workflow
-    function that parked the run, or that caused its steps to be compensated. `stream_values` has
-    the last 100 values of each stream. These values, `arguments` and `result` are plain data, with
-    `***` in place of credentials.
+    If `message` describes an error, `traceback` shows where it was raised. `failures` lists the
+    errors that the workflow function has raised, if they parked the run or caused its steps to be
+    compensated. `stream_values` has the last 100 values of each stream. `stream_values`,
+    `arguments` and `result` hold plain data, such as dicts and lists, with `***` in place of
+    credentials.
 
-    `queue_position` starts at 1. If the run is loaded in a process, `process` names it. If this run
-    is a rerun, `rerun_of` is the id of the original. If this run has been rerun, `rerun_as` is the
-    id of the new run. If the run had to wait in a queue, `began_at` is when it began to execute.
-    `deadline` is when the run times out.
+    `queue_position` is the position in `queue`, starting at 1. `process` names the process that
+    currently has the run in memory, if there is one. If this run is a rerun, `rerun_of` is the id
+    of the original. If this run has been rerun, `rerun_as` is the id of the new run. If the run had
+    to wait in a queue, `began_at` is when it began to execute. `deadline` is when the run times
+    out.
 
     Examples:
         >>> from unanimity import durable

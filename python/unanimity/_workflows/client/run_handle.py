@@ -57,9 +57,10 @@ class WorkflowRun(Generic[_Result]):
     async def result(self, timeout: float | None = None) -> _Result:
         """Wait for the run to finish, and return the function's result or raise its error.
 
-        The traceback that was recorded with the error is at the end of its `__cause__` chain. If
-        the run has not finished after `timeout` seconds, this raises `asyncio.TimeoutError`, and
-        the run continues. If the journal is temporarily unavailable, the call keeps waiting.
+        If the run has failed, the traceback of the original error is attached to the raised
+        exception, as the last exception in its `__cause__` chain. If the run has not finished after
+        `timeout` seconds, this raises `asyncio.TimeoutError`, and the run continues. If the journal
+        is temporarily unavailable, the call keeps waiting.
         """
         describe = self._workflows.internals.describe
         until = None if timeout is None else monotonic() + timeout
@@ -160,7 +161,10 @@ class WorkflowRun(Generic[_Result]):
         return await self._workflows.send(self.id, topic, value, id)
 
     async def cancel(self, reason: str = "it was cancelled") -> bool:
-        """Raise `CancelledError` where the function is waiting, and then compensate its steps.
+        """Cancel the run, and compensate its steps.
+
+        The workflow function receives `CancelledError` at the point where it is waiting. The steps
+        are compensated after that.
 
         A run is cancelled only once, so further calls do not interrupt its cleanup. Returns False
         if the run has finished, or if it is parked after its pivot.
@@ -168,14 +172,15 @@ class WorkflowRun(Generic[_Result]):
         A run whose pivot has succeeded cannot be cancelled, and continues. If the pivot is running,
         it finishes first. Use `result` to learn whether the run was cancelled.
 
-        A run may be parked because no process has code that can continue it. If it has cleanup code
-        left to run, such as a `finally` block, it waits for a corrected version. Otherwise its
-        steps are compensated without calling its function.
+        You can also cancel a run that is parked because no process has code that can continue it.
+        If the workflow function still has cleanup code to run, such as a `finally` block, the
+        cancellation waits until you deploy corrected code. Otherwise the service compensates the
+        run's steps without calling the function.
         """
         return await self._workflows.cancel(self.id, reason)
 
     async def retry(self, reason: str = "it was retried") -> bool:
-        """Retry the run if it is parked, or its parked steps. Returns False if it has finished."""
+        """Retry a parked run, or the run's parked steps. Returns False if the run has finished."""
         return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
 
     @overload
@@ -210,10 +215,12 @@ class WorkflowRun(Generic[_Result]):
         """Start a new run that repeats this finished one, and reuses its completed calls.
 
         The new run, the rerun, executes the current code from the start. If it makes a call that
-        this run has completed and not compensated, it gets the recorded result. It must first make
-        all calls with which this run changed something. Only then does it retry the failed calls,
-        and execute new ones. If the code omits such a call, the rerun fails with a `StepFailed`
-        that says how to continue.
+        this run has completed and not compensated, it gets the recorded result.
+
+        The current code must still make every call with which this run changed something, such as a
+        payment. The rerun retries failed calls and executes new ones only after it has reached all
+        of those calls. If the code omits one of them, the rerun fails with a `StepFailed` that says
+        how to continue.
 
         A run has at most one rerun, so repeating this call returns the same one.
 
@@ -222,9 +229,11 @@ class WorkflowRun(Generic[_Result]):
             from_step: The name of a step to execute again even though it has completed. The steps
                 that followed it are executed again too.
             keep: The names of steps whose recorded results are reused even if the code now passes
-                other arguments. If you name a topic, the rerun receives its messages again.
-            allow: The names of steps that the code may now omit, call earlier, or call with other
-                arguments. A call with other arguments gets a new `idempotency_key()`.
+                other arguments. You can also name a message topic, to have the rerun receive this
+                run's messages on that topic again.
+            allow: The names of steps that can safely run again, or not at all. The rerun does not
+                fail if the code now omits such a step, calls it earlier, or passes it different
+                arguments. A call with different arguments gets a new `idempotency_key()`.
             dry_run: If True, nothing is started, and the call returns a `RerunPlan`, which says
                 what would be reused and what would run.
         """

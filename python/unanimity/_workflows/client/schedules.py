@@ -65,7 +65,7 @@ class Schedule:
         await self._send("pause")
 
     async def resume(self) -> None:
-        """End a pause. The times that passed during the pause do not get runs."""
+        """End a pause. Runs that would have been due during the pause are skipped."""
         await self.describe()
         await self._send("resume")
 

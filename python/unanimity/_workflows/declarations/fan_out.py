@@ -155,7 +155,8 @@ class ChildRun(Generic[_Result]):
     def result(self) -> Coroutine[Any, Any, _Result]:
         """Wait for the child to finish, and return its result or raise its error.
 
-        If you put a timeout around this call and it expires, the child continues.
+        If you stop waiting, for example because an `asyncio.timeout` expires, the child keeps
+        running.
         """
         return cast("Coroutine[Any, Any, _Result]", awaited(partial(asyncio.shield, self._task)))
 

@@ -29,7 +29,8 @@ class Queue:
     - `max_per_process`: how many may work in one process. The rest go to other processes.
     - `max_starts`: how many may start in any period of `per_seconds`.
 
-    If work is waiting for several keys, the queue starts one run or step for each key in turn.
+    If runs or steps with different keys are waiting, the queue starts one for each key in turn. A
+    tenant with many waiting runs therefore does not hold up the other tenants.
 
     Examples:
         >>> from unanimity import durable

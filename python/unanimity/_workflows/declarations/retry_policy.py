@@ -20,7 +20,8 @@ class Backoff:
     """The delays between the attempts of a step: exponential back-off with jitter.
 
     The first delay is at most `first_seconds`. That bound is multiplied by `factor` after each
-    failure, up to `max_seconds`. The actual delay is random, between half the bound and the bound.
+    failure, up to `max_seconds`. Each actual delay is chosen at random, between 50% and 100% of the
+    bound. With the defaults, the first three delays are 0.5 to 1, 1 to 2, and 2 to 4 seconds.
 
     Examples:
         >>> from unanimity import durable

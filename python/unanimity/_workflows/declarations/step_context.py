@@ -28,8 +28,8 @@ class WorkflowInfo:
 
     In the workflow function itself, `step`, `attempt` and `checkpoint` are None. `attempt` starts
     at 1, and also counts attempts that a crash or a shutdown has interrupted. `checkpoint` is the
-    last recorded value that an earlier attempt passed to `heartbeat`. Outside a run, `workflow` is
-    empty.
+    last recorded value that an earlier attempt passed to `heartbeat`. If you call a step directly,
+    outside any workflow, `workflow` is an empty string.
 
     Examples:
         >>> from unanimity import durable

@@ -42,10 +42,11 @@ _END = 2**63 - 1
 class StreamItem(Generic[_Value]):
     """A value in a stream. Positions start at 1.
 
-    If a step has published it, `step` is the step's name, `call` the number of the call within the
-    run, and `attempt` the number of the attempt. If a later item has the same `call` and a higher
-    `attempt`, the step was retried, and the earlier items come from an abandoned attempt. If the
-    workflow function itself has published the value, all three fields are None.
+    If a step has published the value, `step` is the step's name. `call` is a number that identifies
+    this call of the step within the run, and `attempt` is the number of the attempt. If a later
+    item has the same `call` and a higher `attempt`, the step was retried, and the earlier items
+    come from an abandoned attempt. If the workflow function itself has published the value, all
+    three fields are None.
 
     Examples:
         >>> from unanimity import durable
