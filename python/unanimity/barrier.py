@@ -67,7 +67,9 @@ class Named(Protocol):
 
 
 class First:
-    """Truthy if this is the first execution. `result` holds the result of the first execution.
+    """The value of a `with barrier(...)` block. It is true if the step runs for the first time.
+
+    Set `result` in the first execution. If the step is called again, `result` has that value.
 
     Examples:
         >>> import sqlite3
@@ -270,6 +272,9 @@ class Barrier:
 def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: str = "") -> Barrier:
     """Record a step in your open transaction, and report whether this is its first execution.
 
+    The service can call a step more than once. The barrier writes a row for the step in your
+    database transaction, so that you can skip the work in a repeated call:
+
         with connection:                                    # sqlite3: commits or rolls back
             with barrier(connection, request) as first:
                 if first:
@@ -282,10 +287,11 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
             SQLAlchemy session or connection. It must have an open transaction. Async connections
             require `async with`.
         request: The `OperationRequest` that the store received.
-        work: Pass "compensate" in the method that undoes the operation. The block's value is then
-            falsy if the operation was never executed.
-        scope: A name that keeps barriers apart. Pass different names if one step has several
-            barriers, or if several services share a database and use the same ids.
+        work: Pass "compensate" in the method that undoes the operation. If the operation was never
+            executed, `first` is then false, because there is nothing to undo.
+        scope: A name that distinguishes barriers with the same coordination id and operation id.
+            Pass different names if one step has several barriers, or if several services share a
+            database and use the same ids.
 
     Entering the block raises `AlreadyCompensated` if the operation arrives after its compensation,
     and `RuntimeError` if no transaction is open. Do not catch exceptions inside the transaction:

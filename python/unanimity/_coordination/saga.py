@@ -66,13 +66,14 @@ class SagaStep:
 class Saga(Drawn):
     """A series of sequential or parallel steps that are compensated if one of them fails.
 
-    By default, a step runs after the previous one. Use `after` to list its dependencies explicitly,
-    or `after=[]` for none.
+    By default, a step runs after the previous one. To choose the steps that it waits for, list them
+    in `after`. With `after=[]`, it waits for no other step.
 
     The pivot is the point of no return: once it succeeds, nothing is compensated, and later steps
-    are retried until they succeed. Any step that can run before the pivot needs a `compensation`,
-    which is an operation on the same store. If there is nothing to undo, pass `compensation=None`.
-    If the store itself knows how to undo the step, omit the argument.
+    are retried until they succeed. If such a step fails permanently, as with `Permanent`, it waits
+    for an operator instead. Any step that can run before the pivot needs a `compensation`, which is
+    an operation on the same store. If there is nothing to undo, pass `compensation=None`. If the
+    store itself knows how to undo the step, omit the argument.
 
     Examples:
         >>> saga = Saga("trip-1")
@@ -96,7 +97,7 @@ class Saga(Drawn):
 
     @classmethod
     def of(cls, described: Any) -> Saga:
-        """Build a saga from a request or a record, in order to validate or draw it."""
+        """Build a saga from a request or a `service.describe` record, to validate or draw it."""
         saga = cls(described.coordination_id)
         for index, operation in enumerate(described.operations):
             known = {"operation_id": f"{saga.coordination_id}:{index}", **operation}
@@ -217,10 +218,11 @@ class Saga(Drawn):
         max_retries: int | None = None,
         timeout_seconds: float | None = None,
     ) -> _Offered:
-        """Return a store's operations as methods. Calling one adds a step.
+        """Return an object whose methods are a store's operations. Calling one adds a step.
 
-        The arguments are the same as for `step`, except that `compensation` is a function. It
-        receives the store's operations, and must call the one that undoes the step.
+        The arguments are the same as for `step`, except that `compensation` is a function. That
+        function receives an object with the same methods, and must call the method that undoes the
+        step.
 
         Examples:
             >>> seats = MemoryStore("seats")
@@ -255,8 +257,8 @@ class Saga(Drawn):
         """Validate the saga. Raises `InvalidRequest` if it cannot run.
 
         If you pass a service's `stores`, this also checks that they can compensate each step. If
-        you added a step with a store object instead of a name, the step gets the name under which
-        `stores` has that object.
+        you added a step with a store object instead of a name, this call looks up the object in
+        `stores`, and the step uses the name that it has there.
         """
         for operation in self._operations if stores is not None else ():
             store = operation["store"]
@@ -317,8 +319,8 @@ class Saga(Drawn):
 
         Args:
             service: The service that has the saga's stores.
-            timeout_seconds: If neither the pivot nor the last step has completed after this time,
-                the saga is aborted.
+            timeout_seconds: The saga is aborted if it has not finished within this time, unless its
+                pivot has already completed.
             consistency_level: With "strong", the saga locks the keys of its steps until it has
                 finished. With "session" or "eventual", it takes no locks.
             metadata: Your own data, which the journal keeps with the saga.
@@ -349,11 +351,11 @@ class Saga(Drawn):
         return result.raise_for_state() if check else result
 
     def to_text(self, record: Any = None) -> str:
-        """Draw the saga as text. Pass a `record` from `describe` to show its progress."""
+        """Draw the saga as text. To show its progress, pass the result of `service.describe`."""
         return saga_picture.text(self.coordination_id, self._operations, record)
 
     def to_svg(self, record: Any = None) -> str:
-        """Draw the saga as SVG. Pass a `record` from `describe` to show the path taken."""
+        """Draw the saga as SVG. To show which steps ran, pass the result of `service.describe`."""
         return saga_picture.svg(self.coordination_id, self._operations, record)
 
     def _view(self) -> View:

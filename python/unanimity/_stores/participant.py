@@ -65,9 +65,10 @@ class ParticipantOperation:
     def compensation(self, handler: Handler) -> Handler:
         """A decorator that registers the function that undoes this operation.
 
-        The function must be idempotent. It can also be called when it is unknown whether the
-        operation took effect. It receives the operation's request. If the operation's result is
-        known, `request.context` contains it under the operation id.
+        The function must be idempotent. The service can call it without knowing whether the
+        operation took effect, so there may be nothing to undo. The function receives the
+        operation's request. If the operation's result is known, `request.context` contains it under
+        the operation id.
         """
         _check_handler(handler, f"the compensation of '{self.type}'")
         if self.undo is not None:
@@ -87,7 +88,7 @@ class Participant(IStorageStore):
 
     A function's return value becomes the operation's result. It can have any type that is allowed
     in a request. Later operations find it in `request.context`. If the function returns an
-    `OperationResult`, that is used as is.
+    `OperationResult`, the service uses that object as the store's response.
 
     If the function raises, the service cannot tell whether it had an effect, and calls it again.
     Write it so that a second call with the same `operation_id` has no effect. Raise `Permanent` to
@@ -131,7 +132,7 @@ class Participant(IStorageStore):
 
     @property
     def compensation_types(self) -> Collection[str] | None:  # type: ignore[override]
-        """The types allowed in an explicit `compensation`: all registered operations."""
+        """The types that an operation's `compensation` dict may name: all registered operations."""
         return list(self._operations)
 
     def operation(self, type: str) -> Callable[[Handler], ParticipantOperation]:
@@ -151,7 +152,9 @@ class Participant(IStorageStore):
         return register
 
     def step(self, function: Callable[_Parameters, _Result]) -> StepFunction[_Parameters, _Result]:
-        """A decorator that registers a function with ordinary parameters, under its own name.
+        """A decorator that registers a function as an operation with the function's name.
+
+        The function takes ordinary parameters instead of an `OperationRequest`.
 
         Add it to a saga with `Saga.step(function.bind(...))`. Editors and type checkers can then
         check the arguments.
@@ -175,7 +178,7 @@ class Participant(IStorageStore):
 
     @property
     def request(self) -> OperationRequest:
-        """The request of the step that is running, for example to derive an idempotency key."""
+        """The request of the running step. You can build an idempotency key from its ids."""
         from .step_functions import current_request
 
         return current_request()

@@ -22,8 +22,8 @@ __all__ = ["LocalLockManager", "PostgresLockManager", "ZooKeeperLockManager"]
 class LocalLockManager(NativeLockManager):
     """Locks for the tasks of one process.
 
-    This is the fastest lock manager. Its locks end with the process. It detects a deadlock
-    immediately, when the request arrives that would cause it.
+    This is the fastest lock manager. Its locks are released when the process exits. If a request
+    would cause a deadlock, the manager detects that as soon as the request arrives.
 
     Examples:
         >>> async with LocalLockManager() as locks:

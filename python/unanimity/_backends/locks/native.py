@@ -64,7 +64,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     """Whether the manager detects deadlocks.
 
     To turn detection off, set this to False before you first use the manager. A deadlock then lasts
-    until one of its requests times out.
+    until one of its requests times out. A `RaftLockManager` always detects deadlocks, and raises
+    ConfigError if this is False.
     """
     _times: tuple[float, float] = (0.0, 0.0)
 
@@ -317,9 +318,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
         The resource is never unlocked in between. Returns the new lock, or None if the old one is
         no longer held. The new lock has a new id and a new fencing token, and keeps the lease. If
-        you pass an ActiveLock from `lock()`, that object is updated, and its block continues with
-        the weaker lock. If you pass a lock id, also pass `requester_id`. Cancelling this call does
-        not prevent the downgrade.
+        you pass an ActiveLock from `lock()`, that object is updated, and your `async with` block
+        continues with the weaker lock. If you pass a lock id, also pass `requester_id`. Cancelling
+        this call does not prevent the downgrade.
         """
         self._attach_to_loop()
         held: ActiveLock | None = None
@@ -401,15 +402,15 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
         The callback is called for each held lock when the server stops responding. The lock remains
         valid for `seconds_left`. If the server responds within that time, the callbacks of
-        `on_resumed` are called. Otherwise the lock is lost. The callback runs as described for
-        `on_lost`.
+        `on_resumed` are called. Otherwise the lock is lost. The callback runs on the manager's
+        event loop, and can be a coroutine function.
         """
         self._listeners.add("on_suspended", callback)
 
     def on_resumed(self, callback: ResumedCallback) -> None:
         """Register `callback(lock_id, requester_id)`, called when the server responds again.
 
-        The callback runs as described for `on_lost`.
+        The callback runs on the manager's event loop, and can be a coroutine function.
         """
         self._listeners.add("on_resumed", callback)
 

@@ -20,11 +20,12 @@ class RaftLockManager(NativeLockManager):
     `raft` is this process's node, which `start()` also starts.
 
     If a process cannot reach a majority of the nodes for three election timeouts, or for 5 seconds
-    if that is longer, it loses its locks. The process notices that by its own clock, before any
-    other process can acquire them.
+    if that is longer, it loses its locks. The process measures this time itself, so it knows that
+    it has lost the locks before any other process can acquire them.
 
-    A deadlock is detected when the request arrives that would cause it, even across processes.
-    Fencing tokens are derived from positions in the cluster's log, so they always increase.
+    If a request would cause a deadlock, even between processes, that is detected as soon as the
+    request arrives. Fencing tokens are derived from positions in the cluster's log, so they always
+    increase.
 
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]

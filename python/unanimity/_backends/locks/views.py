@@ -36,12 +36,12 @@ class LockTable(list[LockInfo], Printed, Framed):
     """
 
     note: str | None = None
-    """Why the list may be incomplete."""
+    """If the list may be incomplete, the reason for that. Otherwise None."""
 
     processes: Mapping[str, str] = MappingProxyType({})
     """The host and process of each requester, by the requester's id.
 
-    A requester is omitted if its id already names them, or if they are unknown.
+    A requester is omitted if its id already contains the host and process, or if those are unknown.
     """
 
     def wants(self) -> dict[str, list[str]]:
@@ -109,7 +109,7 @@ class WaitGraph(dict[str, list[str]], Drawn):
     processes: Mapping[str, str] = MappingProxyType({})
     """The host and process of each requester, by the requester's id.
 
-    A requester is omitted if its id already names them, or if they are unknown.
+    A requester is omitted if its id already contains the host and process, or if those are unknown.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class WaitGraph(dict[str, list[str]], Drawn):
     def circles(self) -> list[list[str]]:
         """Return the deadlocks, each as a cycle of requesters that wait for each other.
 
-        If several cycles are connected, only a shortest one of them is returned.
+        If several cycles are connected by shared requesters, only one is returned: the shortest.
         """
         return wait_circles(self)
 
