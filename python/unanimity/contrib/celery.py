@@ -202,10 +202,12 @@ def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> 
     """Send a task as soon as the connection's open transaction commits, and only if it does.
 
     `connection` is anything that `SqliteStore.outbox`, `PostgresStore.outbox` or
-    `MySqlStore.outbox` in `unanimity.sync` accepts. You can also pass the transaction of a
-    `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`. That needs no
-    outbox: the task is sent after the operations that you have added before it. For the other
-    arguments, see `task_request`. Returns Celery's AsyncResult.
+    `MySqlStore.outbox` in `unanimity.sync` accepts. For the other arguments, see `task_request`.
+    Returns Celery's AsyncResult.
+
+    In a `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`, you can pass
+    the block's `tx` as `connection`. Sending the task then becomes a step of that saga, and needs
+    no outbox. It runs after the operations that you have already added to `tx`.
 
     Examples:
         >>> from unanimity.contrib.celery import send_after_commit

@@ -26,7 +26,9 @@ __all__ = ["BlockingService", "Service", "get_service", "service_lifespan"]
 
 
 async def get_service(connection: HTTPConnection) -> CoordinationService:
-    """Return the application's service. Replace it in tests with `app.dependency_overrides`.
+    """Return the application's service.
+
+    To use another service in a test, override this dependency in `app.dependency_overrides`.
 
     Examples:
         >>> from fastapi import FastAPI
@@ -38,7 +40,7 @@ async def get_service(connection: HTTPConnection) -> CoordinationService:
 
 
 Service = Annotated[CoordinationService, Depends(get_service)]
-"""The service, for `async def` endpoints."""
+"""Annotate a parameter of an `async def` endpoint with this type to receive the service."""
 
 
 async def _get_blocking_service(service: Service) -> sync.CoordinationService:
@@ -46,4 +48,4 @@ async def _get_blocking_service(service: Service) -> sync.CoordinationService:
 
 
 BlockingService = Annotated[sync.CoordinationService, Depends(_get_blocking_service)]
-"""The same service with blocking methods, for plain `def` endpoints."""
+"""Like `Service`, but for a plain `def` endpoint. The service's methods block instead."""

@@ -44,8 +44,9 @@ _DIGITS = 12
 class MemorySession:
     """An OpenAI Agents SDK session backed by a `Memory`, either async or from `unanimity.sync`.
 
-    `subject` is the person whom the conversation belongs to, for `Memory.erase`. To search the
-    session's items, use `memory.recall(where={"session": session_id})`.
+    `subject` identifies the person whom the conversation belongs to, so that `Memory.erase` can
+    delete it with that person's other data. To search the session's items, use
+    `memory.recall(where={"session": session_id})`.
 
     Examples:
         >>> from unanimity.contrib.openai_agents import MemorySession

@@ -40,9 +40,11 @@ def service_lifespan(
     first request, and closed after the last one.
 
     The application starts even if a store's server is unavailable. Transactions that need that
-    store are aborted until the server is back. If a store fails in another way, or a PostgreSQL
-    journal is unreachable, the service cannot start, and keeps trying. Until it has started, each
-    use of the service raises that error.
+    store are aborted until the server is back.
+
+    If a store fails in another way, or a PostgreSQL journal is unreachable, the application still
+    starts, but the service does not. The service keeps trying in the background. Until it succeeds,
+    each use of the service raises the error that prevents it from starting.
 
     At shutdown, running steps get `drain_seconds` to finish (default: `timeouts.drain_seconds`).
     You can nest this lifespan inside your own:

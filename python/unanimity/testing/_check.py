@@ -92,7 +92,7 @@ class StoreReport:
 
     @property
     def is_kept(self) -> bool:
-        """Whether no duty is broken."""
+        """True if the store violates no duty."""
         return not self.broken
 
     def __bool__(self) -> bool:
@@ -166,7 +166,7 @@ def check_store(
             processes, which import the function by name. If it is a nested function, they are
             skipped.
         *arguments: The arguments for `make_store`, which must be JSON values or paths.
-        words: Describes the store's operations.
+        words: A `StoreWords` that tells the tests how to write and read a value in your store.
         only: The names of the duties to check. Defaults to all of them.
         seed: The random seed. Pass the seed from a report to repeat the same choices.
         call_seconds: The timeout of each call to the store.

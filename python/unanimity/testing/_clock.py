@@ -29,15 +29,16 @@ def skip_time(service: CoordinationService, seconds: float) -> Coroutine[Any, An
 @overload
 def skip_time(service: BlockingService, seconds: float) -> None: ...
 def skip_time(service: Any, seconds: float) -> Any:
-    """Advance the clock of all runs of a service, and fire each timer on the way.
+    """Advance the clock of a service's runs by `seconds`, and fire the timers that become due.
 
-    Returns when every run is waiting again. Retry delays are skipped too, while steps and locks use
-    real time. With a service from `unanimity.sync`, omit the `await`.
+    Returns when every run is waiting again. The delays between retries are skipped too. The code
+    inside steps, and locks, still use real time. With a service from `unanimity.sync`, omit the
+    `await`.
 
     Normally, the clock is not advanced while a step is running. There are two exceptions, so that
-    you can test timeouts. The clock advances if a step has sent heartbeats, and then none for two
-    real seconds. It also advances if a step has been running for two real seconds, and its run has
-    a deadline.
+    you can test timeouts. The clock advances if a step has called `durable.heartbeat`, but has not
+    called it again for two real seconds. It also advances if a step has been running for two real
+    seconds, and its run has a deadline.
 
     Examples:
         >>> from unanimity import durable

@@ -75,7 +75,10 @@ class FaultInjected(StoreError):
 
 
 class Held:
-    """A point at which calls are paused. Use `await held.reached()`, then `held.release()`.
+    """Controls the calls that `Faults.hold` pauses.
+
+    Use `await held.reached()` to wait until a call is paused, and `held.release()` to let it
+    continue.
 
     Examples:
         >>> import asyncio
@@ -107,7 +110,7 @@ class Held:
         self._released.set()
 
     async def passed(self) -> None:
-        """Wait at the point until it is released. Called by the wrapped store."""
+        """Pause a call until `release` is called. The wrappers call this; your test need not."""
         self._reached.set()
         await self._released.wait()
 
@@ -137,9 +140,12 @@ class _Rule:
 class Faults:
     """Injects faults into store calls, and records the calls. Returned by `faults`.
 
-    In each method, `point` names a call and a store, as in "prepare:stock". `nth` is the first such
-    call that the fault applies to, counting from 1. `times` is the number of calls that it applies
-    to, or None for all of them.
+    In each method, `point` names a call and a store, as in "prepare:stock". The calls are
+    "prepare", "commit", "abort", "list", "execute", "compensate" and "apply".
+
+    `nth` is the first such call that the fault applies to, counting from 1. `times` is the number
+    of calls that it applies to. For example, `nth=2, times=3` affects the second, third and fourth
+    call. With `times=None`, the fault applies to the `nth` call and all later ones.
 
     Examples:
         >>> from unanimity.testing import faults
@@ -184,11 +190,11 @@ class Faults:
         return held
 
     def drop(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
-        """Drop the request: the store never receives it, and the outcome is unknown."""
+        """Drop the request. The store never receives it, but the service cannot know that."""
         self._add(point, "drop", nth, times)
 
     def drop_answer(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
-        """Drop the response: the store executes the call, but the outcome is unknown."""
+        """Drop the response. The store executes the call, but the service cannot know that."""
         self._add(point, "drop_answer", nth, times)
 
     def duplicate(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
@@ -205,8 +211,9 @@ class Faults:
     ) -> None:
         """Make a call fail without reaching the store.
 
-        If `error` is an exception, the call raises it. If it is a string, the call returns "ABORT"
-        or "FAILED" with that message. The calls "list" and "apply" raise `StoreError` instead.
+        If `error` is an exception, the call raises it. If it is a string, a "prepare" call votes
+        "ABORT" with that message, and "list" and "apply" calls raise it as a `StoreError`. The
+        other calls return the status "FAILED" with that message.
         """
         if point.partition(":")[0] in ("list", "apply") and isinstance(error, str):
             error = StoreError(error)
@@ -260,7 +267,7 @@ class Faults:
         self._rules.append(_Rule(point, kind, nth, times, value))
 
     async def ask(self, question: str, name: str, call: Callable[[], Any], type: str) -> Any:
-        """Make one call, applying its faults. Called by the wrapped stores."""
+        """Make one call to a store, with its faults. The wrappers call this; your test need not."""
         points = (f"{question}:{name}", f"{question}:{name}:{type}")
         self.passed.append(points[0])
         due = {rule.kind: rule for rule in self._rules if rule.fires(points)}
@@ -335,7 +342,8 @@ def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
     block ends, the wrappers stop injecting faults.
 
     Stores with `last_resource=True` are not wrapped, so you cannot inject faults into them. If you
-    have injected a crash, also use `faults` for the service that recovers from it.
+    have killed a process with `crash_before` or `crash_after`, also use `faults` for the service
+    that you start afterwards to recover its work.
 
     Examples:
         >>> from unanimity.testing import faults

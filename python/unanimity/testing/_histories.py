@@ -59,17 +59,18 @@ def replay_histories(
 ) -> list[str]:
     """Replay the runs in a file from `unanimity export --histories`, and return their ids.
 
-    If the current code makes other calls than a recorded run did, this raises `HistoryMismatch`,
-    which names the call and its line. Aborted runs are skipped, because an abort ends a run without
-    resuming its function.
+    If the current code makes different calls than a recorded run did, this raises
+    `HistoryMismatch`, which names the call and its line. Aborted runs are skipped, because an abort
+    ends a run without resuming its function.
 
     Args:
-        path: The file.
-        workflows: The current definitions.
+        path: The exported file.
+        workflows: The workflow functions to test, in their current version.
         stores: The service's stores, which need not be reachable. You need them only if a workflow
-            passes a store object to `tx.on`, and the service has that store under another name than
-            the object's own.
-        ignore_others: Skip the runs of other workflows, instead of reporting them.
+            passes a store object to `tx.on`, and that store's name in the service differs from its
+            `store_name`.
+        ignore_others: Whether to skip runs whose workflow is not in `workflows`. By default, they
+            are reported as mismatches.
 
     Examples:
         >>> from unanimity.testing import replay_histories

@@ -132,11 +132,14 @@ def replay(
             and stores there.
         scenario: An async function that takes the service and does the work to be interrupted.
         check: An async function that takes the recovered service, and raises if the data is wrong.
-        points: The crash points. By default, they are found by running the scenario once. The name
-            of a step's point contains its coordination's id, so give your coordinations fixed ids.
+        points: The names of the crash points to test, such as "before_ask:commit:stock". By
+            default, they are found by running the scenario once. For a crash at a step, the name
+            contains the id of the step's coordination. Give your coordinations fixed ids, so that
+            the names are the same each time the scenario runs.
         occurrences: A scenario can pass the same point several times, for example at each record
-            that a workflow writes. With 2, a crash is tested at the first time and at the second.
-            With None, it is tested at every time.
+            that a workflow writes. This is the number of those passes at which a crash is tested.
+            With 2, one test crashes at the first pass, and another at the second. With None, there
+            is a test for every pass.
         seconds: The timeout of each process.
 
     Examples:

@@ -49,7 +49,10 @@ if hasattr(os, "register_at_fork"):
 
 
 def get_service() -> sync.CoordinationService:
-    """Return this process's service, creating it with the UNANIMITY_SERVICE function if needed.
+    """Return this process's service.
+
+    If there is none yet, this creates it by calling the function that the UNANIMITY_SERVICE setting
+    names.
 
     Examples:
         >>> from unanimity.contrib.django import get_service

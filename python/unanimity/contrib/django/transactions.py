@@ -46,16 +46,20 @@ def atomic(
 ) -> Any:
     """Atomically commit the block's ORM changes and the operations added to the transaction.
 
-    `service` defaults to the service from the settings. `using` is a database alias. If the service
-    has several stores for that database, pass the right one as `store`. Other keyword arguments,
-    such as `coordination_id`, are passed to `CoordinationService.transaction`.
+    `service` defaults to the service that the UNANIMITY_SERVICE setting defines. `using` is a
+    database alias. If the service has several stores for that database, pass the right one as
+    `store`. Other keyword arguments, such as `coordination_id`, are passed to
+    `CoordinationService.transaction`.
 
     Like Django's `atomic`, this also works as a decorator, with or without parentheses, and accepts
     a database alias as its first argument.
 
-    It must be the outermost block; inside it, `django.db.transaction.atomic` creates savepoints as
-    usual. A Django `TestCase` never commits. In such a test, the ORM's changes are therefore made
-    in a savepoint, while the other stores do commit.
+    Do not use this block inside `django.db.transaction.atomic`. You can use Django's `atomic`
+    inside this block, where it creates a savepoint as usual.
+
+    A Django `TestCase` never commits its database transaction. In such a test, the ORM's changes
+    are therefore made in a savepoint, and rolled back after the test. The changes to the other
+    stores are committed.
 
     Examples:
         >>> from unanimity.contrib.django import atomic
