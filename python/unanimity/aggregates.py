@@ -131,8 +131,9 @@ def event(event_type: str) -> Callable[[_Method], _Method]:
     """Return a decorator that marks a method as the one that applies an event.
 
     Calling the method runs it and records an event of this type, with the arguments as its data.
-    The method runs again whenever the event is replayed, so it must not validate or make decisions.
-    Do that in an undecorated method, which then calls this one. `__init__` can be decorated too.
+    The method runs again with the stored arguments whenever the aggregate is loaded, so it must not
+    validate or make decisions. Put such checks in an undecorated method that calls the decorated
+    one, as `take` does below. `__init__` can be decorated too.
 
     Examples:
         >>> from unanimity.aggregates import event
@@ -355,16 +356,17 @@ class Aggregates(Generic[_Aggregate]):
     """Loads and saves the aggregates of one class, each as a stream in a service's journal.
 
     An aggregate is an object whose state is rebuilt from its events; see `event`. `store` is the
-    name of a store that implements `apply_event`. Each change waits until that store has applied
-    its events.
+    name of a store that implements `apply_event`. By default, `add`, `save` and `change` wait until
+    that store has applied the new events.
 
     With `snapshot_every=100`, an aggregate's attributes are saved every 100 events, and loading
     starts from the latest snapshot. When you change the attributes of the class, increment its
-    `class_version`. Snapshots with a different version are ignored.
+    class attribute `class_version`, which defaults to 1. Snapshots that were saved with a different
+    version are ignored.
 
-    To build another kind of object, such as a report, from the events of the class `Account`, give
-    its class the attribute `reads_streams_of = Account`. Such objects cannot be saved, and never
-    use snapshots.
+    You can also build another kind of object from an aggregate's events. For example, to build a
+    `Report` from the events of an `Account`, set `reads_streams_of = Account` in the class
+    `Report`. Such objects cannot be saved, and never use snapshots.
 
     Examples:
         >>> from unanimity.aggregates import Aggregates, event
@@ -426,8 +428,9 @@ class Aggregates(Generic[_Aggregate]):
         """Load an aggregate.
 
         Raises:
-            LookupError: The stream has no events, or it belongs to another of the service's
-                aggregate classes that is unrelated to this one.
+            LookupError: The stream has no events. Also raised if the stream was created for an
+                unrelated class, provided that this service has an `Aggregates` object for that
+                class.
         """
         aggregate, version = await self._from_snapshot(stream_id)
         page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
@@ -490,8 +493,8 @@ class Aggregates(Generic[_Aggregate]):
         Raises:
             TransactionAborted: Another writer has changed an aggregate since it was loaded. Load it
                 again, or use `change`.
-            InvalidUse: You have loaded one aggregate twice, changed both copies, and passed both.
-                Or an aggregate's class has `reads_streams_of`, and so cannot be saved.
+            InvalidUse: You have passed two changed copies of the same aggregate. Also raised if an
+                aggregate's class sets `reads_streams_of`, which makes it read-only.
         """
         for aggregate in aggregates:
             _check_writable(aggregate)

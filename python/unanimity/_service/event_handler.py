@@ -29,20 +29,19 @@ _Event = Any
 class CoordinationEventHandler:
     """Records metrics for coordination events, and sends alerts for those that need attention.
 
-    Subscribe it with `bus.subscribe("*",
-    handler.handle_coordination_event)`. On the collector, it calls `increment_counter(name,
-    labels=...)` and `record_histogram(name,
-    seconds)`. On the alerting service, it calls `send_alert(severity=, title=, message=,
-    details=)`, which may be sync or async.
+    Subscribe it with `bus.subscribe("*", handler.handle_coordination_event)`. The metrics collector
+    needs the methods `increment_counter(name, labels=...)` and `record_histogram(name, seconds)`.
+    The alerting service needs the method `send_alert(severity=, title=, message=, details=)`, which
+    may be sync or async.
 
-    If `coordination_service` uses the same collector, the handler leaves the counting to the
-    service, so that nothing is counted twice. To count the events of other services in that
-    collector, pass None as the service.
+    If `coordination_service` already reports its metrics to the same collector, the handler records
+    no metrics, so that nothing is counted twice. If the bus carries the events of other services,
+    and you want to count them in that collector, pass None as `coordination_service`.
 
     Args:
         coordination_service: The service whose events the handler receives, or None.
         metrics_collector: Receives the counters and durations.
-        alerting_service: Receives the alerts for failures, deadlocks and partitions.
+        alerting_service: Receives the alerts for failures, deadlocks and network partitions.
 
     Examples:
         >>> bus, metrics = InProcessEventBus(), PrometheusMetrics()

@@ -32,13 +32,14 @@ _upcasters: dict[str, list[Callable[[dict[str, Any]], dict[str, Any]]]] = {}
 def upcast(event_type: str, version: int) -> Callable[[_Upcaster], _Upcaster]:
     """Return a decorator that registers a function to convert old events as they are read.
 
-    The function receives the data of an event with this schema version, and returns the data for
-    the next version. All readers then see the latest version: `read_stream`, `subscribe_events`,
-    the `apply_event` method of stores, and `Aggregates`.
+    The function receives the `data` of an event whose schema version is `version`, and returns the
+    data for `version + 1`. An event that states no schema version has version 1. All readers then
+    see the latest version: `read_stream`, `subscribe_events`, the `apply_event` method of stores,
+    and `Aggregates`.
 
-    When you append a new event, put its version in its metadata, as "schema_version". `Aggregates`
-    does that automatically. Register the same functions in every process that reads events, before
-    its service starts.
+    When you append a new event, put its schema version in its metadata, as in
+    `metadata={"schema_version": 2}`. `Aggregates` does that automatically. Register the same
+    functions in every process that reads events, before its service starts.
 
     Examples:
         >>> from unanimity.aggregates import upcast

@@ -49,7 +49,7 @@ class NativeEventBus(AsyncResource, IEventBus):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the bus, and check that it responds. Idempotent."""
+        """Open the bus, and check that it responds. You can call this more than once."""
         await call_engine(self._native().parked, 1)
 
     async def _probe(self) -> None:
@@ -79,10 +79,10 @@ class NativeEventBus(AsyncResource, IEventBus):
     # ---- events -----------------------------------------------------------------------------
 
     async def publish_event(self, event: dict[str, Any]) -> None:
-        """Publish an event, and return once it is stored as durably as this bus allows.
+        """Publish an event, and return once the bus has queued or stored it.
 
-        Handlers receive a copy of the event that includes "event_id". If this call is cancelled,
-        the event may or may not have been published.
+        Handlers receive a copy of the event. If the event has no "event_id" key, the bus adds one
+        to that copy. If this call is cancelled, the event may or may not have been published.
         """
         await call_engine(self._native().publish, traced_event(event))
 
@@ -106,25 +106,27 @@ class NativeEventBus(AsyncResource, IEventBus):
         handler raises or times out, the event is retried. After the last attempt, the event is
         parked: it is set aside until you call `redrive`.
 
-        A sync handler cannot be cancelled. If it times out, the next attempt therefore does not
-        call it again, but waits for the running call, and uses its result.
+        A sync handler cannot be cancelled. If a call times out, it therefore keeps running. The
+        next attempt waits for that call and uses its result, instead of calling the handler again.
 
         Args:
             event_type: The type of the events, or "*" for all types.
             handler: An async or sync function that takes an event.
             group: Subscriptions with the same group share the events, even across processes: each
-                event is handled by one of them. A durable bus stores each group's position, and a
-                new group starts at the oldest stored event.
-            attempts: The maximum number of calls for each event. By default, a call does not count
-                if it fails because a server is unreachable or overloaded. If you pass `attempts`,
-                such calls count too. If the handler raises `Permanent`, the event is parked
-                immediately.
+                event is handled by one of them. Every bus except `InProcessEventBus` stores events,
+                and remembers how far each group has read. On such a bus, a new group starts at the
+                oldest stored event. (`JournalEventBus` and `PostgresEventBus` go back at most
+                100,000 events.)
+            attempts: How often the handler is called for an event before the event is parked. If
+                you omit this argument, the limit is 5, and calls that fail because a server is
+                unreachable or overloaded do not count toward it. If you pass a number, every failed
+                call counts. If the handler raises `Permanent`, the event is parked immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: The timeout of each call.
-            ordered: Matters if the handler fails because a server is unreachable or overloaded.
-                With True, the later events of the same stream wait while the event is retried. With
-                False, they continue. The failed event is then parked, and is delivered again
-                automatically.
+            ordered: Whether later events wait if the handler fails because a server is unreachable
+                or overloaded. With True, events with the same "stream" value wait while the failed
+                event is retried. With False, they are delivered without waiting, and the failed
+                event is parked and later retried automatically.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -205,13 +207,14 @@ class InProcessEventBus(NativeEventBus):
 class JournalEventBus(NativeEventBus):
     """An event bus for the processes of one machine, in a file next to the journal.
 
-    It needs no server. `journal` is the same path that the service uses; the bus uses a file with
-    "-bus" appended to that path.
+    It needs no server. Pass the path of your service's journal as `journal`. The bus appends "-bus"
+    to that path, so for "shop.db" it stores its events in "shop.db-bus".
 
-    An event is on disk by the time `publish_event` returns. The bus keeps it for at least an hour,
-    and until every group of subscriptions has handled it. While it is kept, further events with the
-    same id are ignored. If a subscribing process dies, another process in the same group takes over
-    its events immediately.
+    An event is on disk by the time `publish_event` returns. The bus keeps it until every group of
+    subscriptions has handled it. After that, the bus deletes the event once it is an hour old, or
+    is no longer among the last 100,000 events. Until it is deleted, the bus ignores new events with
+    the same "event_id". If a subscribing process dies, another process in the same group takes over
+    its events within a fraction of a second.
 
     Examples:
         >>> async with JournalEventBus("shop.db") as bus:
@@ -234,9 +237,10 @@ class PostgresEventBus(NativeEventBus):
     """An event bus in a PostgreSQL database, shared by all processes that use that database.
 
     `dsn` is a URL or a string of key=value pairs. The tables are created if they do not exist. An
-    event is on the server's disk by the time `publish_event` returns. The bus keeps it for at least
-    an hour, and until every group of subscriptions has handled it. While it is kept, further events
-    with the same id are ignored. If the server is unavailable, calls wait for it for up to
+    event is on the server's disk by the time `publish_event` returns. The bus keeps it until every
+    group of subscriptions has handled it. After that, the bus deletes the event once it is an hour
+    old, or is no longer among the last 100,000 events. Until it is deleted, the bus ignores new
+    events with the same "event_id". If the server is unavailable, calls wait for it for up to
     `patience_seconds`.
 
     Examples:
@@ -261,12 +265,14 @@ class NatsEventBus(NativeEventBus):
 
     Args:
         url: "nats://host:port". Add "user:password@" if the server requires it, use "tls://" for
-            TLS, and separate several URLs with commas. The query parameters "credentials", "nkey",
-            "tls_ca", "tls_cert" and "tls_key" each name a file.
+            TLS, and separate several URLs with commas. To use credentials or certificates from
+            files, give their paths in the URL's query parameters "credentials", "nkey", "tls_ca",
+            "tls_cert" and "tls_key".
         stream: The name of the JetStream stream that stores the events.
-        partitions: The number of partitions over which event streams are distributed. It is fixed
-            when the JetStream stream is created. A group handles one event per partition at a time,
-            however many processes it has.
+        partitions: The number of partitions that events are spread over. Events with the same
+            "stream" value go to the same partition. A group of subscriptions handles one event per
+            partition at a time, so this number limits its concurrency, however many processes it
+            has. You cannot change the number after the JetStream stream has been created.
         replicas: In a NATS cluster, the number of servers that store the stream.
         publish_seconds: How long to wait for the server's acknowledgement before publishing fails.
         redelivery_seconds: How long a process may be unresponsive before its events are redelivered

@@ -37,13 +37,14 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class ProjectionRecord:
-    """The progress of one store in applying the events.
+    """The progress of one projection, which is a store that applies events with `apply_event`.
 
-    `position` is the global position of the last event that the store has applied. `error_message`
-    is the store's most recent error for the next event. If the service has given up on that event,
-    `parked_at_position` is the event's position, and the store receives no events until you call
-    `redrive("projection:<store_name>")`. If `parked_at_position` is None, the service keeps
-    retrying until the store applies the event.
+    `position` is the `global_position` of the last event that the store has applied. If the store
+    fails to apply the next event, `error_message` is its most recent error.
+
+    While the service is still retrying that event, `parked_at_position` is None. Once the service
+    has given up, `parked_at_position` is the event's position. The store then receives no events
+    until you call `service.redrive("projection:<store_name>")`.
 
     Examples:
         >>> class Balances:

@@ -48,15 +48,17 @@ _thread = LoopThread(THREAD_NAME)
 class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     """An event bus on a RabbitMQ server. Requires `pip install 'unanimity[rabbitmq]'`.
 
-    An event is ignored if its id matches one of the last 1,000 events in its partition.
+    The bus ignores an event as a duplicate if one of the last 1,000 events in the same partition
+    (see `partitions`) has the same "event_id".
 
     Args:
         url: "amqp://user:password@host:5672/vhost". Use "amqps://" for TLS, and separate several
             URLs with commas.
         exchange: The name of the topic exchange that events are published to.
-        partitions: The number of partitions over which event streams are distributed. The processes
-            of a group divide them among themselves. The number is fixed when the exchange is
-            created.
+        partitions: The number of partitions that events are spread over. Events with the same
+            "stream" value go to the same partition. Processes that subscribe with the same `group`
+            divide the partitions among themselves. You cannot change the number after the exchange
+            has been created.
         publish_seconds: How long to wait for the server's confirmation before publishing fails.
         retention_seconds: How long the server keeps events.
 
@@ -101,7 +103,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Connect, and declare the exchange and queues if they are missing. Idempotent."""
+        """Connect, and create any missing exchange or queues. You can call this more than once."""
         await self._run(self._server.link)
 
     async def close(self) -> None:
@@ -140,8 +142,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     async def publish_event(self, event: dict[str, Any]) -> None:
         """Publish an event, and return once the server has confirmed it.
 
-        Handlers receive a copy of the event that includes "event_id". If this call is cancelled,
-        the event may or may not have been published.
+        Handlers receive a copy of the event. If the event has no "event_id" key, the bus adds one
+        to that copy. If this call is cancelled, the event may or may not have been published.
         """
         message = self._message_of(traced_event(event))
         await self._run(self._server.publish, message, self._timeout_seconds)
