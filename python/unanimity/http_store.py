@@ -61,11 +61,12 @@ class HttpStore(IStorageStore):
 
     `url` is the address of that application. `token` is sent as a bearer token. Alternatively, put
     a user name and password in the URL to use HTTP Basic authentication, for example with a proxy.
-    You cannot use both.
+    You cannot combine such a URL with `token`.
 
-    A request that gets no response is retried with exponential back-off, until either the call's
-    own timeout or `timeout_seconds` expires. At most `max_connections` requests run concurrently,
-    and the others wait in FIFO order.
+    A request that gets no response is retried with exponential back-off, for up to
+    `timeout_seconds`. If the prepare or saga step that is being sent has a shorter timeout, that
+    one applies. At most `max_connections` requests run concurrently, and the others wait in FIFO
+    order.
 
     Examples:
         >>> from unanimity.http_store import HttpStore
@@ -111,19 +112,22 @@ class HttpStore(IStorageStore):
         self._process = os.getpid()
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Prepare, and return the vote. Raises `StoreError` if there is no response."""
+        """Ask the remote store to prepare and vote. Raises `StoreError` if it does not respond."""
         return await self._call("prepare", prepare_body(request), request.timeout_seconds)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Commit. Raises `StoreError` if there is no response."""
+        """Ask the remote store to commit. Raises `StoreError` if it does not respond."""
         return await self._call("commit", {"transaction_id": transaction_id})
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
-        """Abort. Raises `StoreError` if there is no response."""
+        """Ask the remote store to abort. Raises `StoreError` if it does not respond."""
         return await self._call("abort", {"transaction_id": transaction_id})
 
     async def list_prepared_transactions(self) -> list[str]:
-        """List the prepared transactions. Empty if the remote store does not implement this."""
+        """List the ids of the remote store's prepared transactions.
+
+        Returns an empty list if the remote store does not implement this method.
+        """
         return await self._call("list", {})
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:

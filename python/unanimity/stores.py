@@ -218,9 +218,10 @@ class NativeStore(IStorageStore):
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Validate the operations, persist them without making them visible, and vote.
 
-        The store votes "ABORT" if one of the request's `fencing_tokens` shows that its lock has
-        been lost; see `PrepareRequest`. Otherwise it records the tokens. A token that is a plain
-        int counts as that of an exclusive lock.
+        The store compares the request's `fencing_tokens` with those of earlier requests; see
+        `PrepareRequest`. If they show that the transaction has lost one of its locks, the store
+        votes "ABORT". Otherwise it records the tokens. If you pass a plain int as a token, the
+        store assumes that the lock is exclusive.
         """
         answer: tuple[str, str | None] = await call_engine(
             self._native.prepare,
@@ -242,11 +243,18 @@ class NativeStore(IStorageStore):
         return AbortResult(self.store_name, *self._checked(answer))
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Execute one operation immediately. A repeated call returns the first result."""
+        """Execute one operation, such as a saga step, and commit it immediately.
+
+        If you repeat the call with the same transaction id and operation id, the store returns the
+        first result, and changes nothing.
+        """
         return await self._step(request, undo=False)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo one operation using its `compensation`. A repeated call has no effect."""
+        """Undo an operation by executing the one in its `compensation` field.
+
+        A repeated call has no effect.
+        """
         return await self._step(request, undo=True)
 
     async def _clear_native(self, transactions: list[tuple[str, list[str]]]) -> None:
@@ -305,7 +313,7 @@ class SqlStore(ReadsRows, NativeStore):
     """The SQLAlchemy dialect names of the database."""
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return SqlOperations(add)
 
     def _snapshot(self) -> RowSnapshot:
@@ -315,12 +323,15 @@ class SqlStore(ReadsRows, NativeStore):
     async def outbox(self, connection: Any, request: CoordinationRequest) -> None:
         """Write a request to the outbox, in the open transaction of your own connection.
 
-        If your transaction commits, a service whose store has `serves_outbox=True` runs the request
-        once. If it rolls back, nothing happens.
+        The outbox is a table of requests in this store's database. If your transaction commits, a
+        service runs the request once. That service needs a store for this database that was created
+        with `serves_outbox=True`. If your transaction rolls back, the request never runs.
 
         `connection` must be connected to this store's database. It can be any connection that
         `Transaction.enlist` accepts, or one from a MySQL driver such as PyMySQL, aiomysql or
-        asyncmy. Raises `InvalidRequest` if the request is invalid, so that no service could run it.
+        asyncmy.
+
+        Raises `InvalidRequest` if the request is invalid.
         """
         from ._stores.sql.outbox import write_intent
 
@@ -330,8 +341,9 @@ class SqlStore(ReadsRows, NativeStore):
         """Collect operations in an `async with` block, to run after your transaction commits.
 
         When the block exits, the operations are written to the outbox in the open transaction of
-        `connection`, as with `outbox`. If that transaction commits, a service whose store has
-        `serves_outbox=True` runs them once. If it rolls back, nothing happens.
+        `connection`, as with `outbox`. If that transaction commits, a service runs the operations
+        once. That service needs a store for this database that was created with
+        `serves_outbox=True`. If the transaction rolls back, the operations never run.
 
         Examples:
             >>> people, index = PostgresStore("postgresql://app@localhost/shop"), MemoryStore()
@@ -350,7 +362,7 @@ class MemoryStore(NativeStore):
     """An in-memory key-value store. Supports put, delete and check. Its data is not persisted.
 
     Args:
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
 
     Examples:
         >>> stock = MemoryStore("stock")
@@ -370,7 +382,7 @@ class MemoryStore(NativeStore):
         super().__init__(self._create_native(name), name)
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return KeyValueOperations(add)
 
     async def get(self, key: str) -> Any:
@@ -380,7 +392,7 @@ class MemoryStore(NativeStore):
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
         """Yield lists of the committed keys, in no particular order.
 
-        If the store changes meanwhile, a key can appear more than once.
+        If the store's data changes while you iterate, a key can appear more than once.
         """
         return _key_pages(self._native, prefix)
 
@@ -390,7 +402,7 @@ class FileStore(NativeStore):
 
     Args:
         root: The directory that holds the files. It must be on a local file system.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
 
     Examples:
         >>> invoices = FileStore("invoices")
@@ -411,7 +423,7 @@ class FileStore(NativeStore):
         super().__init__(self._create_native(name, root=self._path), name)
 
     def operations_for(self, add: AddOperation) -> FileOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return FileOperations(add)
 
     async def get(self, key: str) -> bytes | None:
@@ -424,11 +436,15 @@ class FileStore(NativeStore):
         return None if content is None else content.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the committed keys in pages, unordered."""
+        """Yield lists of the committed keys, in no particular order."""
         return pages_of(keys_of_folder(self._path, prefix))
 
     def part(self, folder: str | os.PathLike[str] = "") -> Part:
-        """Select a folder, relative to the root, for `CoordinationService.protect`."""
+        """Select a folder to pass to `CoordinationService.protect`.
+
+        `protect` saves the folder's files, and restores them if your block fails. `folder` is
+        relative to the store's root.
+        """
         return Part(self, folder=os.fspath(folder))
 
 
@@ -440,12 +456,14 @@ class _OffersRows:
         key: str | Sequence[str] | None = None,
         where: Mapping[str, Any] | None = None,
     ) -> Part:
-        """Select rows for `CoordinationService.protect`.
+        """Select rows that `CoordinationService.protect` saves, and restores if your block fails.
 
         Args:
             table: An existing table.
-            key: The columns of a unique index. The default is the primary key.
-            where: Maps columns to the required value, or to a list of allowed values.
+            key: The columns that identify a row. They must have a unique index. The default is the
+                primary key.
+            where: Selects rows by their values. Give one value or a list of values for a column, as
+                in `{"owner": "ann", "year": [2030, 2031]}`.
         """
         return Part(self, table=table, key=key, where={} if where is None else where)
 
@@ -455,16 +473,17 @@ class SqliteStore(SqlStore, _OffersRows):
 
     Args:
         path: The database file, which is created if necessary.
-        name: The name of the store in messages.
-        last_resource: Whether this store commits without preparing, after the other stores have
-            prepared. Its commit then decides the transaction. With True, it always does. With
-            "auto", it does only if no other store in the transaction could have this role.
+        name: The name that identifies the store in error and log messages.
+        last_resource: Whether this store is a transaction's last resource. A last resource does not
+            prepare. It commits after all other stores have prepared, and they commit only if its
+            commit succeeds. With True, this store is always the last resource. With "auto", it is
+            chosen only if no other store in the transaction is eligible.
             `CoordinationService.explain` shows which store is chosen.
-        foreign_keys: Whether foreign keys are enforced. By default, they are enforced if a
-            `SqliteStore` has created the file. Otherwise they are not, as is usual in SQLite. If
-            you pass a value, it is stored in the file.
-        serves_outbox: Whether a service with this store runs the requests in the file's
-            `unanimity_outbox` table. See `outbox`.
+        foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
+            that a `SqliteStore` has created, but not in a file that another program has created. If
+            you pass True or False, the setting is saved in the file.
+        serves_outbox: With True, a service that has this store runs the requests that `outbox` and
+            `after_commit` have written to the file's `unanimity_outbox` table.
 
     Examples:
         >>> orders = SqliteStore("orders.db")
@@ -512,17 +531,19 @@ class PostgresStore(SqlStore, _OffersRows):
 
     Args:
         dsn: A URL, or a key=value connection string.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         min_connections: The minimum size of the connection pool.
         max_connections: The maximum size of the connection pool.
-        last_resource: Whether this store commits without preparing, after the other stores have
-            prepared. Its commit then decides the transaction. With True, it always does. With
-            "auto", it does only if no other store in the transaction could have this role. With
-            None, it does only if you pass a connection to `Transaction.enlist`. If
-            `max_prepared_transactions` is 0 on the server, it always does, unless you pass False.
-            `CoordinationService.explain` shows which store is chosen.
-        serves_outbox: Whether a service with this store runs the requests in the database's
-            `unanimity_outbox` table. See `outbox`.
+        last_resource: Whether this store is a transaction's last resource. A last resource does not
+            prepare. It commits after all other stores have prepared, and they commit only if its
+            commit succeeds. With True, this store is always the last resource. With "auto", it is
+            chosen only if no other store in the transaction is eligible. With None, it is chosen
+            only if you pass a connection to `Transaction.enlist`. A server whose
+            `max_prepared_transactions` is 0 cannot prepare, so its store is always the last
+            resource, unless you pass False. `CoordinationService.explain` shows which store is
+            chosen.
+        serves_outbox: With True, a service that has this store runs the requests that `outbox` and
+            `after_commit` have written to the database's `unanimity_outbox` table.
 
     Examples:
         >>> orders = PostgresStore("postgresql://app@localhost/shop", "orders")
@@ -573,11 +594,12 @@ class PostgresStore(SqlStore, _OffersRows):
             table: The table to search.
             vector: The query vector, which may be a NumPy array.
             limit: The maximum number of matches.
-            where: Maps other columns to the required value, or to a list of allowed values.
+            where: Restricts the search to rows with these values. Give one value or a list of
+                values for a column, as in `{"owner": "ann", "year": [2030, 2031]}`.
             key: The column that identifies a row.
             column: The column that contains the vectors.
-            distance: "cosine", "l2", "l1" or "inner_product". An index is used only if it was built
-                for this distance.
+            distance: "cosine", "l2", "l1" or "inner_product". PostgreSQL uses a vector index only
+                if the index was built for the same distance function.
         """
         return await nearest_rows(
             self.fetch_typed, table, vector, limit, where or {}, key, column, distance
@@ -592,17 +614,18 @@ class MySqlStore(SqlStore):
 
     Args:
         dsn: A URL of the form mysql://user:password@host:port/database.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         min_connections: The minimum size of the connection pool.
         max_connections: The maximum size of the connection pool. A prepared transaction
             occupies its connection until it finishes, so this also limits how many
             coordinations can be prepared concurrently.
-        last_resource: Whether this store commits without preparing, after the other stores have
-            prepared. Its commit then decides the transaction. With True, it always does. With
-            "auto", it does only if no other store in the transaction could have this role.
+        last_resource: Whether this store is a transaction's last resource. A last resource does not
+            prepare. It commits after all other stores have prepared, and they commit only if its
+            commit succeeds. With True, this store is always the last resource. With "auto", it is
+            chosen only if no other store in the transaction is eligible.
             `CoordinationService.explain` shows which store is chosen.
-        serves_outbox: Whether a service with this store runs the requests in the database's
-            `unanimity_outbox` table. See `outbox`.
+        serves_outbox: With True, a service that has this store runs the requests that `outbox` and
+            `after_commit` have written to the database's `unanimity_outbox` table.
 
     Examples:
         >>> orders = MySqlStore("mysql://app@localhost/shop", "orders")
@@ -649,7 +672,13 @@ class RedisDurability:
     """
 
     level: str
-    """"always", "waited", "every_second", "system", "snapshots" or "unknown"."""
+    """When the server syncs a write to disk.
+
+    With "always" and "waited", it does so before the store confirms the change. With
+    "every_second", it does so once a second. With "system", the operating system decides when. With
+    "snapshots", data reaches the disk only in snapshots. The level is "unknown" if the store cannot
+    read the server's settings.
+    """
     is_durable: bool
     """Whether a change is on the server's disk once it is reported as prepared or committed."""
     explanation: str
@@ -659,16 +688,18 @@ class RedisDurability:
 class RedisStore(NativeStore):
     """A key-value store backed by Redis. Supports put (with `ttl_seconds`), delete and check.
 
-    A value is a str, bytes or an int. It is stored the same way as by any other Redis client.
+    A value is a str, bytes or an int. It is stored as an ordinary Redis string, which other Redis
+    clients can read.
 
     Args:
         url: A redis://, rediss://, redis+unix:// or redis+sentinel:// URL.
-        name: The name of the store in messages.
-        prefix: Prepended to every data key.
-        waits_for_disk: Matters if the server fsyncs its append-only file once a second. With True,
-            the store waits for that fsync before it confirms a change. It uses WAITAOF, which
-            requires Redis 7.2. With False, a server crash can lose the most recently prepared and
-            committed changes.
+        name: The name that identifies the store in error and log messages.
+        prefix: A string that is prepended to each of your keys. With "cache:", the key "ann" is
+            stored as "cache:ann".
+        waits_for_disk: Applies only to a server with `appendfsync everysec`, which syncs its writes
+            to disk once a second. With True, the store waits for the next sync before it confirms a
+            change. That requires the WAITAOF command of Redis 7.2 or later. With False, a server
+            crash can lose the most recently prepared and committed changes.
 
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")
@@ -698,7 +729,7 @@ class RedisStore(NativeStore):
         super().__init__(native, name)
 
     def operations_for(self, add: AddOperation) -> RedisOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return RedisOperations(add)
 
     async def get(self, key: str) -> bytes | None:
@@ -713,12 +744,15 @@ class RedisStore(NativeStore):
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
         """Yield lists of the committed keys, in no particular order.
 
-        If the store changes meanwhile, a key can appear more than once.
+        If the store's data changes while you iterate, a key can appear more than once.
         """
         return _key_pages(self._native, prefix)
 
     async def durability(self) -> RedisDurability:
-        """Return the server's durability level, based on its settings at connection time."""
+        """Report whether the server can lose acknowledged writes in a crash.
+
+        The result is based on the settings that the server had when the store connected.
+        """
         found = await asyncio.to_thread(self._native.durability)
         assert found is not None, "a Redis store always reports its durability"
         return RedisDurability(*found)

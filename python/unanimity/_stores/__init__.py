@@ -48,24 +48,27 @@ class PrepareRequest:
 
     `fencing_tokens` maps each resource that the coordination has locked to the lock's fencing
     token, a number that increases with each grant of the lock. Each token is an `int` with an extra
-    `lock_type` attribute, such as "exclusive" or "intent_exclusive". If you use only exclusive
-    locks, you can ignore the attribute.
+    attribute, `lock_type`, whose value is the lock's mode, such as "exclusive" or
+    "intent_exclusive". If you use only exclusive locks, you can ignore the attribute.
 
     A store can use the tokens to reject a coordination that has lost its lock without noticing.
     Before voting, durably record the highest token for each resource and lock type. Vote "ABORT" if
-    a token is lower than the one recorded for an incompatible lock type. The stores in
-    `unanimity.stores` already do this.
+    you have already recorded a higher token for the same resource, with a lock type that conflicts
+    with the request's. For example, an exclusive lock conflicts with every type, but two shared
+    locks do not conflict. The stores in `unanimity.stores` already do this.
 
     If the coordination is traced, `metadata` contains its W3C trace headers (`traceparent`,
     `tracestate`), for stores in other processes. A store in this process does not need them,
     because it is called inside the coordination's span.
 
     Attributes:
-        transaction_id: The coordination's id. The commit or abort has the same id.
+        transaction_id: The coordination's id. The service later passes the same id to
+            `commit_transaction` or `abort_transaction`.
         operations: The request's operations for this store, in their order.
         timeout_seconds: The time that remains for the store to vote.
         fencing_tokens: The token of each locked resource, as described above.
-        metadata: The trace headers. It does not contain the request's `metadata`.
+        metadata: The W3C trace headers. The `metadata` of your `CoordinationRequest` is not
+            included.
 
     Examples:
         >>> request = PrepareRequest("lamp-1", [{"type": "put", "key": "lamp", "value": 2}], 30)
@@ -109,8 +112,8 @@ class CommitResult:
 
     Attributes:
         store_name: The name of the store that responds.
-        status: "SUCCESS" or "FAILED". After "FAILED", the transaction needs an operator. To have
-            the commit retried, raise an exception instead.
+        status: "SUCCESS" or "FAILED". After "FAILED", an operator must resolve the transaction with
+            `unanimity resolve`. To have the commit retried, raise an exception instead.
         error_message: Why the store cannot commit.
 
     Examples:
@@ -170,8 +173,8 @@ class OperationRequest:
 
     Attributes:
         transaction_id: The coordination's id.
-        operation_id: The step's id. Together with `transaction_id`, it is the same in every
-            attempt, so use the pair as an idempotency key.
+        operation_id: The step's id. Neither this id nor `transaction_id` changes when the step is
+            retried, so use the two together as an idempotency key.
         operation: The operation's dict, with its "type" and its other fields.
         attempt: The number of this attempt.
         context: The results of earlier steps, by their ids.
@@ -224,8 +227,8 @@ class OperationResult:
 
     Attributes:
         store_name: The name of the store that responds.
-        status: "SUCCESS", or "FAILED" if the step had no effect. If you cannot tell whether it had,
-            raise an exception instead.
+        status: "SUCCESS", or "FAILED" if the step had no effect. If you cannot tell whether the
+            step had an effect, raise an exception instead.
         result: A value that later steps and compensations find in their `context`.
         error_message: Why the step failed.
         retryable: Whether a step that has "FAILED" is tried again.
@@ -264,9 +267,9 @@ class IStorageStore(ABC):
     - `prepare_transaction` durably applies or stages all changes, so that the commit cannot fail
       for any foreseeable reason, and then votes.
     - `commit_transaction` makes the changes visible, and `abort_transaction` discards them. Both
-      must be idempotent, and both can be called for an unknown transaction.
-    - `list_prepared_transactions` lists the prepared transactions, so that none is left behind
-      after a crash.
+      must be idempotent, and both can be called with an id that the store does not know.
+    - `list_prepared_transactions` lists the prepared transactions, so that the service can commit
+      or abort them after a crash.
 
     The methods may be sync or async. Synchronous methods run in threads.
 
@@ -296,11 +299,12 @@ class IStorageStore(ABC):
     prepared_list_is_exclusive: bool = False
     """Whether `list_prepared_transactions` lists only the transactions of one journal.
 
-    Set this to True if all services that use the store have the same journal, or if the list omits
-    the transactions of other journals. The service can then call `prepare_transaction` before its
-    own record of the transaction is on disk, which saves one fsync. In return, when it starts, it
-    rolls back every listed transaction that its journal does not know. If you set this incorrectly,
-    it therefore rolls back the transactions of other services.
+    Set this to True if all services that use the store share one journal. You can also set it if
+    the store leaves the transactions of other journals out of that list. The service can then call
+    `prepare_transaction` before the transaction is on disk in the journal, which saves one fsync. A
+    crash can therefore leave a prepared transaction that is not in the journal, so the service
+    rolls back all such transactions when it starts. If the list does include the transactions of
+    other journals, the service rolls those back too.
     """
 
     is_volatile: bool = False
@@ -311,17 +315,17 @@ class IStorageStore(ABC):
     """
 
     compensable_operations: Collection[str] = ()
-    """The operation types that `compensate_operation` can undo by itself.
+    """The operation types that the store's `compensate_operation` knows how to undo.
 
-    Set this to a list, tuple or set before the service starts. Saga steps of these types do not
-    need a `compensation`.
+    Set this to a list, tuple or set before the service starts. A saga step of one of these types
+    does not need a `compensation` field that says how to undo it.
     """
 
     compensation_types: Collection[str] | None = None
     """The types allowed in an operation's `compensation`, or None to allow any type.
 
-    Set this to a list, tuple or set before the service starts. A `Saga` that uses any other type is
-    rejected before it runs.
+    Set this to a list, tuple or set before the service starts. A `Saga` that has a compensation of
+    any other type is rejected before it runs.
     """
 
     @_missing
@@ -371,21 +375,25 @@ class IStorageStore(ABC):
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
         """Undo a step that was, or may have been, executed. Must be idempotent.
 
-        If the step's result is known, `request.context` contains it under the operation id.
+        If the service has received the step's result, you find it in
+        `request.context[request.operation_id]`.
         """
         raise self._not_implemented("compensate_operation")
 
     @_missing
     async def apply_event(self, event: Event) -> None:
-        """Apply one event to the store. Events arrive one at a time, in global order.
+        """Apply one event. Implement this in a custom store that takes part in event sourcing.
 
-        If this method raises, the event is retried. After the last attempt, the store is parked: it
-        receives no further events until an operator retries it with `redrive`. If you raise
-        `Permanent`, the store is parked at once. After a `ConnectionError`, the event is retried
-        indefinitely.
+        Events arrive one at a time, in the order of their `global_position`.
+
+        If this method raises, the event is retried. If the last attempt fails too, the store is
+        parked: it receives no further events until you call
+        `service.redrive("projection:<store_name>")`. If the method raises `Permanent`, the store is
+        parked immediately. If it raises `ConnectionError`, the event is retried indefinitely.
 
         An event can arrive again after a crash, and all events arrive again if you call
-        `rebuild_projection`. Either store `event.global_position` together with each change, or
+        `service.rebuild_projection`. To avoid applying an event twice, save `event.global_position`
+        together with each change, and skip the events that you have already applied. Alternatively,
         make the changes idempotent.
         """
         raise self._not_implemented("apply_event")
@@ -397,10 +405,10 @@ class IStorageStore(ABC):
 
     @_missing
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Delete any records of these transactions, whose ids may then be reused.
+        """Delete the store's bookkeeping for these transactions. Their ids may then be reused.
 
-        The service calls this just before it removes the transactions from the journal. That
-        happens `retention.finished_days` days after they finished.
+        The service calls this just before it removes finished transactions from the journal. The
+        setting `retention.finished_days` determines how long it keeps them.
         """
         return None
 

@@ -42,10 +42,11 @@ _RUNNING_MAX = 1024
 
 
 def store_app(store: Any, token: str | None = None) -> StoreApp:
-    """Create an ASGI application that serves `store`, which is any object with store methods.
+    """Create an ASGI application that serves a built-in or custom store to `HttpStore` clients.
 
-    If `token` is set, requests must send it as their bearer token. To rotate it, pass the new token
-    followed by a second line `previous: OLD_TOKEN`.
+    If `token` is set, requests must send it as their bearer token. To change the token without
+    downtime, pass a string of two lines: the new token, and then `previous: OLD_TOKEN`. The
+    application then accepts both tokens.
 
     Without a token, all requests are accepted, so bind the server to an address that only your own
     services can reach.

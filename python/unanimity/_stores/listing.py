@@ -18,10 +18,11 @@ _OWN_FOLDER = ".unanimity"
 
 @runtime_checkable
 class IKeyListing(Protocol):
-    """Optional methods that a key-value store implements in order to support `compare`.
+    """Optional methods that a key-value store needs for `CoordinationService.compare`.
 
     `StagedStore` provides both methods, so its subclasses only need to implement `read_keys`. SQL
-    stores are listed by table and key column instead.
+    stores do not need these methods: you give `compare` a table and its key column instead, such as
+    "facts.id".
 
     Examples:
         >>> stock = MemoryStore("stock")

@@ -80,7 +80,8 @@ class Operations:
     """A store's operations as typed methods. Subclass it for a custom store.
 
     Each method should call `add` with the operation's type and fields, and return the operation id.
-    The store exposes the class by implementing `operations_for`.
+    Give your store a method `operations_for` that returns an instance of your subclass.
+    `tx.on(store)` then returns that instance.
 
     Examples:
         >>> from unanimity.stores import Operations

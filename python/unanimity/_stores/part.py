@@ -8,7 +8,10 @@ from .._values.capture import snapshot
 
 
 class Part:
-    """Data that `CoordinationService.protect` saves. Built-in stores create it with `part()`.
+    """A selection of a store's data, such as a folder or some rows, for a protected block.
+
+    `CoordinationService.protect` saves the selected data, and restores it if your block fails. The
+    built-in stores that support this have a `part()` method, which returns a `Part`.
 
     To protect data in a custom store, create `Part(store, **selection)` yourself. The store needs a
     `get` method and the operations put and delete, as a `StagedStore` has. It also needs a method

@@ -33,9 +33,10 @@ _VECTORS_KEY = "unanimity.vectors"
 class Match:
     """One result of a search in a vector store.
 
-    `score` uses the store's own metric. For a similarity, higher is nearer: Qdrant returns one for
-    cosine, dot product and sparse vectors. For a distance, lower is nearer: Chroma, LanceDB and
-    pgvector always return one, and Qdrant does for Euclid and Manhattan.
+    The meaning of `score` depends on the store. In Chroma, LanceDB and pgvector, it is a distance,
+    so a lower score is a better match. The same is true in Qdrant with the Euclid or Manhattan
+    metric. In Qdrant with cosine, dot product or sparse vectors, it is a similarity, so a higher
+    score is a better match.
 
     Examples:
         >>> Match("sea", 0.98, {"about": "salt"}).key

@@ -58,9 +58,10 @@ def register_type(
 
         register_type(Money, lambda money: [money.amount, money.unit], lambda parts: Money(*parts))
 
-    `encode` converts an object to a supported value, and `decode` converts it back. Journals store
-    `name`, which defaults to the class's module and name. Register the class under the same name in
-    every process that shares the journal, before its service starts.
+    `encode` converts an object to a value that the journal can already store, such as a list or a
+    dict. `decode` converts that value back. The journal stores `name` with each value, to identify
+    its class. By default, `name` consists of the class's module and name. Register the class under
+    the same name in every process that shares the journal, before its service starts.
 
     Examples:
         >>> class Money:

@@ -73,7 +73,7 @@ class ChromaStore(PointStore):
     Args:
         client: The server's URL, a directory for an embedded database, or an existing client.
         collection: The name of the collection.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
 
@@ -117,7 +117,8 @@ class ChromaStore(PointStore):
     def collection(self) -> Any:
         """The client's collection object. The collection is created if it does not exist.
 
-        Write with it only inside a `CoordinationService.protect` block.
+        Writes through this object bypass transactions, so make them only inside a
+        `CoordinationService.protect` block.
         """
         return self._client.get().get_or_create_collection(self._name)
 
@@ -154,7 +155,7 @@ class ChromaStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ChromaOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return ChromaOperations(add)
 
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
@@ -172,7 +173,10 @@ class ChromaStore(PointStore):
         return values
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write records in batched requests."""
+        """Write several records to Chroma, in batches.
+
+        This bypasses transactions. In application code, use `tx.on(store).put` instead.
+        """
         collection = self.collection
         records = [(key, plain_point(value, "document")) for key, value in values.items()]
         count = min(_RECORDS_PER_REQUEST, self._client.get().get_max_batch_size())
@@ -311,9 +315,10 @@ class ChromaStore(PointStore):
             offset += len(keys)
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select the points that `CoordinationService.protect` saves.
+        """Select data that `CoordinationService.protect` saves, and restores if your block fails.
 
-        `where` maps payload fields to the required value, or to a list of allowed values.
+        `where` selects the vectors by their payload. Give one value or a list of values for a
+        field, as in `{"by": "ann", "year": [2030, 2031]}`.
         """
         return Part(self, where={} if where is None else where)
 
@@ -355,9 +360,11 @@ class ChromaStore(PointStore):
         Args:
             vector: The query vector.
             limit: The maximum number of matches.
-            where: Maps payload fields to the required value, or to a list of allowed values. A
-                Chroma filter, whose keys start with `$`, is passed through unchanged.
-            among: Restricts the search to these keys. Unlike `where`, it needs no payload.
+            where: Restricts the search by payload. Give one value or a list of values for a field,
+                as in `{"by": "ann", "year": [2030, 2031]}`. You can also pass a filter in Chroma's
+                own syntax, whose keys start with `$`.
+            among: Restricts the search to these keys. Unlike `where`, this works even if the
+                vectors have no payload.
         """
         vector, where = snapshot(vector), snapshot(where)
         keys = None if among is None else list(among)

@@ -71,7 +71,7 @@ class FalkorStore(StagedDuties):
     Args:
         client: The server's URL, or an existing `FalkorDB` client.
         graph: The name of the graph.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
 
@@ -109,11 +109,11 @@ class FalkorStore(StagedDuties):
 
     @property
     def graph(self) -> Any:
-        """The client's graph object, for queries. Write only through transactions."""
+        """The client's graph object. Use it for queries, and change data only in transactions."""
         return self._client.get().select_graph(self._name)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return GraphOperations(add)
 
     async def fetch(

@@ -50,7 +50,7 @@ class LadybugStore(StagedDuties):
 
     Args:
         database: The path of the database file, or an open `ladybug.Database`.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
 
@@ -84,11 +84,14 @@ class LadybugStore(StagedDuties):
 
     @property
     def database(self) -> Any:
-        """The open `ladybug.Database`, for your own connections. Do not open its file again."""
+        """The open `ladybug.Database`.
+
+        Create your own connections from this object, instead of opening the database file again.
+        """
         return self._shared.open(self)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return GraphOperations(add)
 
     async def fetch(

@@ -47,17 +47,17 @@ class LanceStore(PointStore):
     """A vector store backed by a LanceDB table in a local folder. Supports put, delete and check.
 
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array.
-    Several processes can use the table if they share the staging area.
+    Several processes can use the table if they share one staging area; see `staging`.
 
     Args:
         path: The folder of the database.
         table: The name of the table.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
-        distance: The metric of `nearest`.
-        columns: Maps "key", "vector" and "payload" to column names. The defaults are `id`,
-            `vector` and `payload`.
+        distance: The distance function by which `nearest` ranks its results.
+        columns: The names of the table's columns. The default is
+            `{"key": "id", "vector": "vector", "payload": "payload"}`.
         keep_versions_seconds: How long old versions of the table are kept before compaction removes
             them. If the store has created the table, the default is 30 seconds. Otherwise it is 7
             days.
@@ -113,7 +113,7 @@ class LanceStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return VectorOperations(add)
 
     # ---- reads --------------------------------------------------------------------------------
@@ -162,7 +162,10 @@ class LanceStore(PointStore):
     # ---- writes -------------------------------------------------------------------------------
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write points in batches, keeping the other columns of existing rows."""
+        """Write several rows in batches. If a row exists, its other columns keep their values.
+
+        This bypasses transactions. In application code, use `tx.on(store).put` instead.
+        """
         if not (points := _checked_points(values)):
             return
         schema = self._columns.new_schema(_dimensions_of(points))
@@ -230,8 +233,10 @@ class LanceStore(PointStore):
         Args:
             vector: The query vector.
             limit: The maximum number of matches.
-            where: Maps payload fields to the required value, or to a list of allowed values.
-            among: Restricts the search to these keys. Unlike `where`, it needs no payload.
+            where: Restricts the search by payload. Give one value or a list of values for a field,
+                as in `{"by": "ann", "year": [2030, 2031]}`.
+            among: Restricts the search to these keys. Unlike `where`, this works even if the
+                vectors have no payload.
         """
         if not isinstance(limit, int) or limit < 0:
             raise InvalidRequest(f"limit must be a non-negative int, got {limit!r}")

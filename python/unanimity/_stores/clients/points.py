@@ -19,19 +19,25 @@ class PointStore(StagedStore):
     _creates_collection = False
 
     def read(self, key: str) -> Any:
-        """Return the point for a key."""
+        """Return the vector and payload of a key, or None if the key does not exist."""
         return self._read_each([key]).get(key)
 
     def write(self, key: str, value: Any) -> None:
-        """Write the point for a key."""
+        """Write the vector and payload of a key.
+
+        This bypasses transactions. In application code, use `tx.on(store).put` instead.
+        """
         self.write_many({key: value})
 
     def delete(self, key: str) -> None:
-        """Delete the point for a key."""
+        """Delete the vector and payload of a key.
+
+        This bypasses transactions. In application code, use `tx.on(store).delete` instead.
+        """
         self._delete_each([key])
 
     def check_value(self, key: str, value: Any) -> None:
-        """Raise if a point is invalid or incompatible with the collection or table."""
+        """Raise if the vector or payload is invalid, or does not fit the collection or table."""
         self.check_many({key: value})
 
     def _collection_id(self) -> str | None:

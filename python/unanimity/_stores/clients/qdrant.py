@@ -75,14 +75,14 @@ class QdrantStore(PointStore):
     a dict of named vectors.
 
     A check operation compares the entire value. A collection with cosine distance normalizes its
-    vectors, so the stored vector can differ from the one that you wrote. In such a collection,
-    check only whether a key exists, with `exists`.
+    vectors, so the stored vector can differ from the one that you wrote. In such a collection, do
+    not compare values. Check only whether a key exists, as in `check(key, exists=True)`.
 
     Args:
         client: The server's URL, a directory for Qdrant's local mode (one process at a time),
             or an existing `QdrantClient`, for example one with an `api_key`.
         collection: The name of the collection, which you must create yourself.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
 
@@ -141,14 +141,15 @@ class QdrantStore(PointStore):
     def client(self) -> Any:
         """The `QdrantClient`, for setup and queries.
 
-        Write with it only inside a `CoordinationService.protect` block.
+        Writes through this object bypass transactions, so make them only inside a
+        `CoordinationService.protect` block.
         """
         return self._client.get()
 
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return VectorOperations(add)
 
     def _ids_of(self, key: str) -> list[int | str]:
@@ -194,7 +195,10 @@ class QdrantStore(PointStore):
         }
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write points in batches of a few hundred."""
+        """Write several points to Qdrant, a few hundred per request.
+
+        This bypasses transactions. In application code, use `tx.on(store).put` instead.
+        """
         found = self._find([key for key in values if len(self._ids_of(key)) > 1], with_values=False)
         ids = {key: points[-1].id for key, points in found.items() if points}
         points = [self._point(key, ids.get(key, _id_of(key)), it) for key, it in values.items()]
@@ -306,9 +310,10 @@ class QdrantStore(PointStore):
                 return
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select the points that `CoordinationService.protect` saves.
+        """Select data that `CoordinationService.protect` saves, and restores if your block fails.
 
-        `where` maps payload fields to the required value, or to a list of allowed values.
+        `where` selects the vectors by their payload. Give one value or a list of values for a
+        field, as in `{"by": "ann", "year": [2030, 2031]}`.
         """
         return Part(self, where={} if where is None else where)
 
@@ -406,13 +411,14 @@ class QdrantStore(PointStore):
         """Search the committed points and return the nearest ones first.
 
         Args:
-            vector: The query vector. A sparse one is a `SparseVector`, or a dict of its fields.
+            vector: The query vector. To search with a sparse vector, pass a `SparseVector`, or a
+                dict with the keys "indices" and "values".
             limit: The maximum number of matches.
-            where: Maps payload fields to the required value, or to a list of allowed values. A
-                Qdrant `Filter` is passed through unchanged.
+            where: Restricts the search by payload. Give one value or a list of values for a field,
+                as in `{"by": "ann", "year": [2030, 2031]}`. You can also pass a Qdrant `Filter`.
             using: The name of the vector to search, if the collection has several.
-            among: Restricts the search to these keys. Unlike `where`, it needs neither a payload
-                nor an index.
+            among: Restricts the search to these keys. Unlike `where`, this works even if the points
+                have no payload, and the collection has no payload index.
         """
         if hasattr(vector, "model_dump") and not isinstance(vector, self._models.SparseVector):
             raise ValueError(

@@ -57,14 +57,16 @@ class S3Store(StagedStore):
 
     Args:
         bucket: The name of the bucket.
-        name: The name of the store in messages.
+        name: The name that identifies the store in error and log messages.
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
-        prefix: Prepended to every key in the bucket.
+        prefix: A string that is prepended to each of your keys to form the object's name in the
+            bucket.
         client: An existing boto3 client. By default, one is created from boto3's own settings.
-        keeps_copies: The store prepares a put as an incomplete upload, which some servers remove
-            after a while. With True, it also stores the content as a temporary object, so that it
-            can still commit. By default, this is enabled only for MinIO.
+        keeps_copies: Whether the store saves a temporary copy of each prepared object. The store
+            prepares a put by starting a multipart upload, and commits by completing it. Some
+            servers remove incomplete uploads after a while, and the copy lets the store commit even
+            then. By default, this is enabled only for MinIO.
 
     Examples:
         >>> invoices = S3Store("invoices", staging="invoices.db")
@@ -102,13 +104,13 @@ class S3Store(StagedStore):
 
     @property
     def client(self) -> Any:
-        """The boto3 client, for reads. Write only through transactions."""
+        """The boto3 client. Use it only to read, and make all changes in transactions."""
         return self._client.get()
 
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ObjectOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return ObjectOperations(add)
 
     def read(self, key: str) -> Any:
@@ -122,7 +124,10 @@ class S3Store(StagedStore):
         return None if content is None else content.decode(encoding)
 
     def write(self, key: str, value: dict[str, Any]) -> None:
-        """Complete the upload of an object."""
+        """Make a prepared object visible by completing its multipart upload.
+
+        The store calls this when it commits. In application code, use `tx.on(store).put` instead.
+        """
         address = self._object_address(key)
         try:
             self.client.complete_multipart_upload(
@@ -184,7 +189,7 @@ class S3Store(StagedStore):
         return not answer.get("Errors")
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Complete the uploads of several objects."""
+        """Call `write` for several prepared objects concurrently."""
         _map_concurrently(lambda key: self.write(key, values[key]), list(values))
 
     def read_keys(self, prefix: str) -> Iterator[str]:

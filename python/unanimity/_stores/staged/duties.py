@@ -161,19 +161,19 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._prepare, request)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Apply the staged changes."""
+        """Write the transaction's prepared changes to the store."""
         return await in_thread(self._commit, transaction_id)
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
-        """Discard the staged changes."""
+        """Discard the transaction's prepared changes."""
         return await in_thread(self._abort, transaction_id)
 
     async def list_prepared_transactions(self) -> list[str]:
-        """List the transactions that are prepared and undecided."""
+        """List the ids of prepared transactions that are neither committed nor aborted."""
         return await in_thread(self._staging.prepared)
 
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Remove the recorded outcomes and steps of these transactions."""
+        """Delete the store's bookkeeping for these transactions. Their ids may then be reused."""
         await in_thread(self._staging.forget, transaction_ids)
 
     async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
@@ -183,19 +183,27 @@ class StagedDuties(IStorageStore):
         await in_thread(self._staging.lower_tokens, resource, token, keys)
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Execute one operation. A repeated call returns the first result."""
+        """Execute one operation, such as a saga step, and apply it immediately.
+
+        If you repeat the call with the same transaction id and operation id, the store returns the
+        first result, and changes nothing.
+        """
         return await in_thread(self._execute, request)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Execute an operation's `compensation`, if the operation was executed."""
+        """Undo an operation by executing the one in its `compensation` field.
+
+        If the original operation was never executed, there is nothing to undo, and the call
+        succeeds.
+        """
         return await in_thread(self._compensate, request)
 
     async def settle_held(self, transaction_id: str, outcome: str) -> None:
-        """Apply or discard committed changes that the store has failed to write.
+        """Retry or discard the changes that the store rejected after the decision to commit.
 
-        If the store rejects a change after the decision to commit, the change is kept for an
-        operator. Pass "commit" to try the write again, or "abort" to discard the change. Raises
-        `InvalidRequest` if the store rejects it again.
+        Such changes are kept until an operator calls `CoordinationService.resolve`, which calls
+        this method. Pass "commit" as `outcome` to try the write again, or "abort" to discard the
+        changes. Raises `InvalidRequest` if the store rejects a change again.
         """
         if await in_thread(self._staging.state, transaction_id) != "held":
             return
@@ -211,7 +219,10 @@ class StagedDuties(IStorageStore):
             )
 
     async def close(self) -> None:
-        """Close files and connections until the next use. Prepared transactions stay prepared."""
+        """Close files and connections. Prepared transactions stay prepared.
+
+        If you use the store again, it reopens its files and connections.
+        """
         await run_to_completion(in_thread(self._close_all))
 
     def _close_all(self) -> None:

@@ -25,16 +25,17 @@ class StagedStore(StagedDuties):
     Implement `read`, `write` and `delete`. Synchronous methods run in threads, and async ones on
     the service's event loop. They may be called concurrently for different keys.
 
-    All writes to the store must go through this class. Other writes are neither checked nor
-    isolated. Each key's change is visible as soon as `write` returns, so a reader can see a
-    partially applied commit.
+    Change the store's data only through transactions. If other code writes to it directly, this
+    class cannot detect or prevent a conflict with a transaction. Each key's change is visible as
+    soon as `write` returns, so a reader can see a partially applied commit.
 
     The class keeps prepared changes in a staging area until they are committed. Each store needs
     its own area. `staging` is its location, and is one of:
 
-    - A file path, on a disk that lasts as long as the store.
-    - A PostgreSQL URL (`postgresql://...`). Processes on several machines can then use the store
-      under the same `name`, and finish each other's transactions.
+    - A file path. Keep this file for as long as you use the store, so do not put it on a temporary
+      disk.
+    - A PostgreSQL URL (`postgresql://...`). Processes on several machines can then share the store,
+      and finish each other's transactions. They must all pass the same `name`.
     - None, if there is neither a disk nor a database. Implement `load_staging` and `save_staging`
       in that case. The area is then a single string that is saved after every change, which is
       suitable for one process at a time and a few thousand transactions a day.
@@ -100,7 +101,8 @@ class StagedStore(StagedDuties):
         """Yield the keys that have a value, in any order. Duplicates are allowed.
 
         This is needed only for comparing the store with other stores. Implement it as a generator
-        that reads one page at a time. `prefix` is only a hint, so other keys may be yielded too.
+        that reads one page at a time. You may ignore `prefix`, and also yield keys that do not
+        start with it.
         """
         raise ConfigError(
             f"the store '{self.store_name}' cannot list its keys; implement read_keys(self, "
@@ -110,16 +112,17 @@ class StagedStore(StagedDuties):
     def check_value(self, key: str, value: Any) -> Any:
         """Raise ValueError if `write` would not accept this value.
 
-        This is called before the vote, so an invalid value aborts the transaction. Once the
-        transaction has been decided, it is too late for that. If `write` then raises ValueError or
-        `Permanent`, the change waits for an operator.
+        The store calls this before it votes, so an invalid value aborts the transaction. `write`
+        runs only after the decision to commit, when the transaction can no longer be aborted. If
+        `write` raises ValueError or `Permanent`, the store keeps the change until an operator
+        retries or discards it with `unanimity resolve`.
         """
 
     def check_many(self, values: dict[str, Any]) -> Any:
         """Raise ValueError if `write_many` would reject these values, individually or together.
 
         This is called once per transaction. By default, it calls `check_value` for each key.
-        Override it if a single request can check them all.
+        Override it if your server can check all the values in one request.
         """
         for key, value in values.items():
             try:
@@ -130,7 +133,7 @@ class StagedStore(StagedDuties):
     def load_staging(self) -> Any:
         """Return the text that was last passed to `save_staging`, or None if there is none.
 
-        This is called only if `staging` is None.
+        This method is called only if the store was created with `staging=None`.
         """
         raise ConfigError(
             f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
@@ -138,14 +141,15 @@ class StagedStore(StagedDuties):
         )
 
     def save_staging(self, text: str) -> Any:
-        """Save the staging area, given as one string, so that it replaces the previous one.
+        """Save `text`, which encodes the entire staging area, in place of the previous text.
 
-        The write must be durable and atomic. This is called only if `staging` is None.
+        The write must be durable and atomic. This method is called only if the store was created
+        with `staging=None`.
         """
         completed(self.load_staging())
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return the store's operations as methods. Called by `Transaction.on`."""
+        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
         return KeyValueOperations(add)
 
     async def get(self, key: str) -> Any:
@@ -153,7 +157,7 @@ class StagedStore(StagedDuties):
         return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the keys from `read_keys` in pages."""
+        """Yield lists of the store's keys, which are read with `read_keys`."""
         return pages_of(self.read_keys(prefix))
 
     def _other_spellings(self, key: str) -> list[str]:
