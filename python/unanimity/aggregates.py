@@ -357,12 +357,13 @@ class Aggregates(Generic[_Aggregate]):
 
     An aggregate is an object whose state is rebuilt from its events; see `event`. `store` is the
     name of a store that implements `apply_event`. By default, `add`, `save` and `change` wait until
-    that store has applied the new events.
+    that store has applied the new events. With `consistency_level="eventual"`, they return once the
+    events are in the journal.
 
     With `snapshot_every=100`, an aggregate's attributes are saved every 100 events, and loading
-    starts from the latest snapshot. When you change the attributes of the class, increment its
-    class attribute `class_version`, which defaults to 1. Snapshots that were saved with a different
-    version are ignored.
+    starts from the latest snapshot. If you change your code so that the same events produce
+    different attributes, increment the class attribute `class_version`, which defaults to 1.
+    Snapshots that were saved with a different version are ignored.
 
     You can also build another kind of object from an aggregate's events. For example, to build a
     `Report` from the events of an `Account`, set `reads_streams_of = Account` in the class
@@ -428,9 +429,9 @@ class Aggregates(Generic[_Aggregate]):
         """Load an aggregate.
 
         Raises:
-            LookupError: The stream has no events. Also raised if the stream was created for an
-                unrelated class, provided that this service has an `Aggregates` object for that
-                class.
+            LookupError: The stream has no events, or belongs to an unrelated class, as when you ask
+                for an `Account` with the id of an `Order`. That mistake is detected only if you
+                have also created an `Aggregates` object for `Order` with the same service.
         """
         aggregate, version = await self._from_snapshot(stream_id)
         page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
@@ -539,8 +540,9 @@ class Aggregates(Generic[_Aggregate]):
     ) -> _Result:
         """Load an aggregate, call a method or function with it, save it, and return the result.
 
-        If another writer changes the aggregate first, the function is called again with the newer
-        state. It must therefore have no side effects other than changing the aggregate.
+        If another writer changes the aggregate first, `change` loads the aggregate again, and calls
+        `function` again. `function` must therefore have no side effects other than changing the
+        aggregate.
         """
         arguments = Arguments(args, named)
 

@@ -64,9 +64,9 @@ class HttpStore(IStorageStore):
     You cannot combine such a URL with `token`.
 
     A request that gets no response is retried with exponential back-off, for up to
-    `timeout_seconds`. If the prepare or saga step that is being sent has a shorter timeout, that
-    one applies. At most `max_connections` requests run concurrently, and the others wait in FIFO
-    order.
+    `timeout_seconds`. If the request belongs to a transaction or a saga step that times out sooner,
+    the retries stop at that time. At most `max_connections` requests run concurrently, and the
+    others wait in FIFO order.
 
     Examples:
         >>> from unanimity.http_store import HttpStore

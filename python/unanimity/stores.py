@@ -218,10 +218,10 @@ class NativeStore(IStorageStore):
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Validate the operations, persist them without making them visible, and vote.
 
-        The store compares the request's `fencing_tokens` with those of earlier requests; see
-        `PrepareRequest`. If they show that the transaction has lost one of its locks, the store
-        votes "ABORT". Otherwise it records the tokens. If you pass a plain int as a token, the
-        store assumes that the lock is exclusive.
+        The store votes "ABORT" if the transaction has lost one of its locks to a later transaction.
+        To detect that, it records each request's `fencing_tokens`, and compares them with those of
+        earlier requests; see `PrepareRequest`. If you build a request yourself and use a plain int
+        as a token, the store treats it as the token of an exclusive lock.
         """
         answer: tuple[str, str | None] = await call_engine(
             self._native.prepare,
@@ -443,7 +443,7 @@ class FileStore(NativeStore):
         """Select a folder to pass to `CoordinationService.protect`.
 
         `protect` saves the folder's files, and restores them if your block fails. `folder` is
-        relative to the store's root.
+        relative to the store's root. By default, all of the store's files are selected.
         """
         return Part(self, folder=os.fspath(folder))
 
@@ -477,8 +477,10 @@ class SqliteStore(SqlStore, _OffersRows):
         last_resource: Whether this store is a transaction's last resource. A last resource does not
             prepare. It commits after all other stores have prepared, and they commit only if its
             commit succeeds. With True, this store is always the last resource. With "auto", it is
-            chosen only if no other store in the transaction is eligible.
-            `CoordinationService.explain` shows which store is chosen.
+            the last resource if you pass a connection to its file to `Transaction.enlist`. Without
+            such a connection, "auto" chooses it only if the transaction writes to this store, and
+            to no other store that has "auto" or True. `CoordinationService.explain` shows which
+            store is chosen.
         foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
             that a `SqliteStore` has created, but not in a file that another program has created. If
             you pass True or False, the setting is saved in the file.
@@ -536,12 +538,13 @@ class PostgresStore(SqlStore, _OffersRows):
         max_connections: The maximum size of the connection pool.
         last_resource: Whether this store is a transaction's last resource. A last resource does not
             prepare. It commits after all other stores have prepared, and they commit only if its
-            commit succeeds. With True, this store is always the last resource. With "auto", it is
-            chosen only if no other store in the transaction is eligible. With None, it is chosen
-            only if you pass a connection to `Transaction.enlist`. A server whose
-            `max_prepared_transactions` is 0 cannot prepare, so its store is always the last
-            resource, unless you pass False. `CoordinationService.explain` shows which store is
-            chosen.
+            commit succeeds. With True, this store is always the last resource. With None, it is the
+            last resource in two cases: you pass a connection to its database to
+            `Transaction.enlist`, or the server cannot prepare because its
+            `max_prepared_transactions` is 0. With "auto", it can also be chosen if the transaction
+            writes to this store, and to no other store that has "auto" or True. With False, it is
+            never the last resource, and you get an error if the server cannot prepare.
+            `CoordinationService.explain` shows which store is chosen.
         serves_outbox: With True, a service that has this store runs the requests that `outbox` and
             `after_commit` have written to the database's `unanimity_outbox` table.
 
@@ -622,8 +625,8 @@ class MySqlStore(SqlStore):
         last_resource: Whether this store is a transaction's last resource. A last resource does not
             prepare. It commits after all other stores have prepared, and they commit only if its
             commit succeeds. With True, this store is always the last resource. With "auto", it is
-            chosen only if no other store in the transaction is eligible.
-            `CoordinationService.explain` shows which store is chosen.
+            chosen only if the transaction writes to this store, and to no other store that has
+            "auto" or True. `CoordinationService.explain` shows which store is chosen.
         serves_outbox: With True, a service that has this store runs the requests that `outbox` and
             `after_commit` have written to the database's `unanimity_outbox` table.
 
@@ -698,8 +701,9 @@ class RedisStore(NativeStore):
             stored as "cache:ann".
         waits_for_disk: Applies only to a server with `appendfsync everysec`, which syncs its writes
             to disk once a second. With True, the store waits for the next sync before it confirms a
-            change. That requires the WAITAOF command of Redis 7.2 or later. With False, a server
-            crash can lose the most recently prepared and committed changes.
+            change. The store can wait only with Redis 7.2 or later, which has the WAITAOF command.
+            With False, or with an older server, a crash of the server's machine can lose the most
+            recently prepared and committed changes.
 
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")

@@ -54,8 +54,9 @@ class PrepareRequest:
     A store can use the tokens to reject a coordination that has lost its lock without noticing.
     Before voting, durably record the highest token for each resource and lock type. Vote "ABORT" if
     you have already recorded a higher token for the same resource, with a lock type that conflicts
-    with the request's. For example, an exclusive lock conflicts with every type, but two shared
-    locks do not conflict. The stores in `unanimity.stores` already do this.
+    with the request's. For example, if you have recorded the exclusive token 8, reject a request
+    with token 7. An exclusive lock conflicts with every type, but two shared locks do not conflict.
+    The stores in `unanimity.stores` already make this check.
 
     If the coordination is traced, `metadata` contains its W3C trace headers (`traceparent`,
     `tracestate`), for stores in other processes. A store in this process does not need them,
@@ -176,7 +177,7 @@ class OperationRequest:
         operation_id: The step's id. Neither this id nor `transaction_id` changes when the step is
             retried, so use the two together as an idempotency key.
         operation: The operation's dict, with its "type" and its other fields.
-        attempt: The number of this attempt.
+        attempt: The number of this attempt, starting at 1.
         context: The results of earlier steps, by their ids.
         timeout_seconds: How long this attempt may take.
         metadata: The trace headers, as in `PrepareRequest`.
@@ -229,7 +230,8 @@ class OperationResult:
         store_name: The name of the store that responds.
         status: "SUCCESS", or "FAILED" if the step had no effect. If you cannot tell whether the
             step had an effect, raise an exception instead.
-        result: A value that later steps and compensations find in their `context`.
+        result: The step's result. Later steps and compensations find it in `request.context`, under
+            this step's `operation_id`.
         error_message: Why the step failed.
         retryable: Whether a step that has "FAILED" is tried again.
 
@@ -297,14 +299,17 @@ class IStorageStore(ABC):
     store_name: str
 
     prepared_list_is_exclusive: bool = False
-    """Whether `list_prepared_transactions` lists only the transactions of one journal.
+    """Whether the service may roll back prepared transactions that are not in its journal.
 
-    Set this to True if all services that use the store share one journal. You can also set it if
-    the store leaves the transactions of other journals out of that list. The service can then call
-    `prepare_transaction` before the transaction is on disk in the journal, which saves one fsync. A
-    crash can therefore leave a prepared transaction that is not in the journal, so the service
-    rolls back all such transactions when it starts. If the list does include the transactions of
-    other journals, the service rolls those back too.
+    Set this to True to save one disk sync per transaction, provided that all services that use the
+    store share one journal. If services with different journals use the store, leave it False, or
+    they will roll back each other's transactions. The exception is a store whose
+    `list_prepared_transactions` returns only the transactions of the calling service's journal.
+
+    With True, the service calls `prepare_transaction` without waiting until the journal has the
+    transaction on disk. After a crash, the store can therefore hold a prepared transaction that is
+    not in the journal. The next service finds it with `list_prepared_transactions`, and rolls it
+    back.
     """
 
     is_volatile: bool = False
@@ -376,7 +381,8 @@ class IStorageStore(ABC):
         """Undo a step that was, or may have been, executed. Must be idempotent.
 
         If the service has received the step's result, you find it in
-        `request.context[request.operation_id]`.
+        `request.context[request.operation_id]`. If that key is missing, the step may never have
+        run, so check whether there is anything to undo.
         """
         raise self._not_implemented("compensate_operation")
 
@@ -407,8 +413,9 @@ class IStorageStore(ABC):
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
         """Delete the store's bookkeeping for these transactions. Their ids may then be reused.
 
-        The service calls this just before it removes finished transactions from the journal. The
-        setting `retention.finished_days` determines how long it keeps them.
+        The service calls this just before it removes finished transactions from the journal. By
+        default, that happens 30 days after they have finished; see the setting
+        `retention.finished_days`.
         """
         return None
 

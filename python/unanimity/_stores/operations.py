@@ -96,7 +96,8 @@ class Operations:
     fields: ClassVar[frozenset[str] | None] = None
     """The names of the operation fields that this store reads, or None if it accepts any field.
 
-    Fields that all stores have, such as "store" and "type", need not be listed.
+    If an operation has a field that is not listed, such as a misspelled one, the service issues a
+    warning. Fields that all stores have, such as "store" and "type", need not be listed.
     """
 
     __slots__ = ("_add",)

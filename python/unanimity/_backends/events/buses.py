@@ -106,8 +106,9 @@ class NativeEventBus(AsyncResource, IEventBus):
         handler raises or times out, the event is retried. After the last attempt, the event is
         parked: it is set aside until you call `redrive`.
 
-        A sync handler cannot be cancelled. If a call times out, it therefore keeps running. The
-        next attempt waits for that call and uses its result, instead of calling the handler again.
+        A sync handler cannot be cancelled, so it keeps running after `timeout_seconds`. The next
+        attempt then waits for the running call and uses its result, instead of calling the handler
+        again.
 
         Args:
             event_type: The type of the events, or "*" for all types.
@@ -116,13 +117,14 @@ class NativeEventBus(AsyncResource, IEventBus):
                 event is handled by one of them. Every bus except `InProcessEventBus` stores events,
                 and remembers how far each group has read. On such a bus, a new group starts at the
                 oldest stored event. (`JournalEventBus` and `PostgresEventBus` go back at most
-                100,000 events.)
+                100,000 events.) Without a group, a subscription receives only the events that are
+                published while it is active.
             attempts: How often the handler is called for an event before the event is parked. If
                 you omit this argument, the limit is 5, and calls that fail because a server is
                 unreachable or overloaded do not count toward it. If you pass a number, every failed
                 call counts. If the handler raises `Permanent`, the event is parked immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
-            timeout_seconds: The timeout of each call.
+            timeout_seconds: How long one call of the handler may take before it counts as failed.
             ordered: Whether later events wait if the handler fails because a server is unreachable
                 or overloaded. With True, events with the same "stream" value wait while the failed
                 event is retried. With False, they are delivered without waiting, and the failed
@@ -240,8 +242,8 @@ class PostgresEventBus(NativeEventBus):
     event is on the server's disk by the time `publish_event` returns. The bus keeps it until every
     group of subscriptions has handled it. After that, the bus deletes the event once it is an hour
     old, or is no longer among the last 100,000 events. Until it is deleted, the bus ignores new
-    events with the same "event_id". If the server is unavailable, calls wait for it for up to
-    `patience_seconds`.
+    events with the same "event_id". If the server is unavailable, a call waits for up to
+    `patience_seconds`, and then raises `EventBusError`.
 
     Examples:
         >>> bus = PostgresEventBus("postgresql://app@localhost/shop")
@@ -278,8 +280,8 @@ class NatsEventBus(NativeEventBus):
         redelivery_seconds: How long a process may be unresponsive before its events are redelivered
             to another one.
         retention_seconds: How long the server keeps events.
-        duplicate_seconds: An event is ignored if one with the same id was published within this
-            many seconds.
+        duplicate_seconds: An event is ignored if one with the same "event_id" was published within
+            this many seconds.
 
     Examples:
         >>> bus = NatsEventBus("nats://localhost:4222")

@@ -211,7 +211,11 @@ class ChromaStore(PointStore):
             collection.delete(ids=some)
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the server would reject these records, individually or together."""
+        """Raise if the server would reject these records, individually or together.
+
+        The store calls this with all the values that a transaction puts, before it votes. If this
+        method rejects them, the transaction is aborted.
+        """
         points = {key: self._checked_point(key, value) for key, value in values.items()}
         collection = self.collection
         known = _dimensions_of(collection)

@@ -58,9 +58,9 @@ class LanceStore(PointStore):
         distance: The distance function by which `nearest` ranks its results.
         columns: The names of the table's columns. The default is
             `{"key": "id", "vector": "vector", "payload": "payload"}`.
-        keep_versions_seconds: How long old versions of the table are kept before compaction removes
-            them. If the store has created the table, the default is 30 seconds. Otherwise it is 7
-            days.
+        keep_versions_seconds: LanceDB creates a new version of the table with each change. This is
+            how long the store keeps an old version before it may delete it to free disk space. If
+            the store has created the table, the default is 30 seconds. Otherwise it is 7 days.
 
     Examples:
         >>> texts = LanceStore("lance", "texts", staging="texts.db")
@@ -195,7 +195,11 @@ class LanceStore(PointStore):
     # ---- checks before the vote ---------------------------------------------------------------
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the table cannot hold these points, individually or together."""
+        """Raise if the table cannot hold these vectors and payloads, individually or together.
+
+        The store calls this with all the values that a transaction puts, before it votes. If this
+        method rejects them, the transaction is aborted.
+        """
         points = _checked_points(values)
         if points and self.table is None:
             size = _dimensions_of(points)
@@ -228,7 +232,7 @@ class LanceStore(PointStore):
         *,
         among: Collection[str] | None = None,
     ) -> list[Match]:
-        """Search the committed points and return the nearest ones first. A score is a distance.
+        """Search the committed rows, and return the nearest first. A lower score is nearer.
 
         Args:
             vector: The query vector.

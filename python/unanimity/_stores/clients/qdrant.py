@@ -233,7 +233,11 @@ class QdrantStore(PointStore):
         self._check_completed(done)
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the server would reject these points, individually or together."""
+        """Raise if the server would reject these points, individually or together.
+
+        The store calls this with all the values that a transaction puts, before it votes. If this
+        method rejects them, the transaction is aborted.
+        """
         collection = self._read_collection()
         largest = 0
         for key, value in values.items():

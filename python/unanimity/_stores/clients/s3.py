@@ -114,7 +114,7 @@ class S3Store(StagedStore):
         return ObjectOperations(add)
 
     def read(self, key: str) -> Any:
-        """Return the content of an object."""
+        """Return the content of an object as bytes, or None if it does not exist."""
         found = self._response_or_none(self.client.get_object, key)
         return None if found is None else found["Body"].read()
 
@@ -160,7 +160,10 @@ class S3Store(StagedStore):
         return Copy(self.client, self._bucket, self._prefix, value["mark"])
 
     def delete(self, key: str) -> None:
-        """Delete an object."""
+        """Delete an object.
+
+        This bypasses transactions. In application code, use `tx.on(store).delete` instead.
+        """
         try:
             self.client.delete_object(**self._object_address(key))
         except self.client.exceptions.ClientError as error:
@@ -193,7 +196,7 @@ class S3Store(StagedStore):
         _map_concurrently(lambda key: self.write(key, values[key]), list(values))
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all objects."""
+        """Yield the keys that start with `prefix`."""
         pages = self.client.get_paginator("list_objects_v2")
         for page in pages.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
             for one in page.get("Contents", []):

@@ -30,7 +30,7 @@ class StagedStore(StagedDuties):
     soon as `write` returns, so a reader can see a partially applied commit.
 
     The class keeps prepared changes in a staging area until they are committed. Each store needs
-    its own area. `staging` is its location, and is one of:
+    its own area. The argument `staging` says where the area is kept:
 
     - A file path. Keep this file for as long as you use the store, so do not put it on a temporary
       disk.
@@ -100,9 +100,10 @@ class StagedStore(StagedDuties):
     def read_keys(self, prefix: str) -> Keys:
         """Yield the keys that have a value, in any order. Duplicates are allowed.
 
-        This is needed only for comparing the store with other stores. Implement it as a generator
-        that reads one page at a time. You may ignore `prefix`, and also yield keys that do not
-        start with it.
+        Implement this if you use the store with `CoordinationService.compare`, or with another
+        feature that must list its keys, such as a `Memory`. Write it as a generator that fetches
+        the keys from your server in batches. You may ignore `prefix`, and also yield keys that do
+        not start with it.
         """
         raise ConfigError(
             f"the store '{self.store_name}' cannot list its keys; implement read_keys(self, "
@@ -133,7 +134,8 @@ class StagedStore(StagedDuties):
     def load_staging(self) -> Any:
         """Return the text that was last passed to `save_staging`, or None if there is none.
 
-        This method is called only if the store was created with `staging=None`.
+        Implement this only in a custom `StagedStore` that you create with `staging=None`, and that
+        must therefore save its prepared changes itself.
         """
         raise ConfigError(
             f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
@@ -143,8 +145,8 @@ class StagedStore(StagedDuties):
     def save_staging(self, text: str) -> Any:
         """Save `text`, which encodes the entire staging area, in place of the previous text.
 
-        The write must be durable and atomic. This method is called only if the store was created
-        with `staging=None`.
+        Implement this only in a custom `StagedStore` that you create with `staging=None`, and that
+        must therefore save its prepared changes itself. The write must be durable and atomic.
         """
         completed(self.load_staging())
 
@@ -157,7 +159,7 @@ class StagedStore(StagedDuties):
         return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the store's keys, which are read with `read_keys`."""
+        """Yield the store's keys in batches, each of which is a list. This calls `read_keys`."""
         return pages_of(self.read_keys(prefix))
 
     def _other_spellings(self, key: str) -> list[str]:
