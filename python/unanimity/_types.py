@@ -94,10 +94,14 @@ class LockType(Enum):
     Attributes:
         EXCLUSIVE: For writing a resource. It excludes every other lock.
         SHARED: For reading a resource. It allows other `SHARED` and `INTENT_SHARED` locks.
-        INTENT_EXCLUSIVE: Take this on a whole, such as a store, before you lock one of its parts
-            for writing. It allows only `INTENT_EXCLUSIVE` and `INTENT_SHARED` locks.
-        INTENT_SHARED: Take this on a whole before you lock one of its parts for reading. It allows
-            every lock except `EXCLUSIVE`.
+        INTENT_EXCLUSIVE: Declares that you will write to a resource in a group, such as a key in a
+            store. For example, lock the store "stock" in this mode, and then lock its key
+            "stock/lamp" as `EXCLUSIVE`. Writers of different keys then do not block each other, but
+            one `SHARED` lock on "stock" blocks all of them. This mode is compatible only with
+            `INTENT_EXCLUSIVE` and `INTENT_SHARED` locks.
+        INTENT_SHARED: Declares that you will read a resource in a group. For example, lock the
+            store "stock" in this mode, and then lock its key "stock/lamp" as `SHARED`. This mode is
+            compatible with every lock except `EXCLUSIVE`.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -245,7 +249,9 @@ class CoordinationResult(Viewed):
         coordination_id: The id of the request.
         success: Whether the coordination has committed. It can be true while a store has yet to
             apply its change; `final_state` is then `COMMITTING`.
-        final_state: The state when the result was made. A rejected request has the state `FAILED`.
+        final_state: The coordination's state when this result was created. Despite the name, the
+            state can still change, for example from `COMMITTING` to `COMMITTED`. A rejected request
+            has the state `FAILED`.
         error_message: What went wrong and what to do, or None. Its wording can change, so test
             `code` instead.
         execution_duration_ms: How long the coordination took, in milliseconds.
@@ -309,7 +315,12 @@ class CoordinationResult(Viewed):
         return Outcome.UNKNOWN
 
     def raise_for_state(self) -> CoordinationResult:
-        """Return self if the transaction committed. Otherwise, raise the matching exception."""
+        """Return self if the transaction committed. Otherwise, raise the matching exception.
+
+        The exception depends on `outcome`: `TransactionAborted` for `ABORTED`, `TransactionFailed`
+        for `HEURISTIC`, and `TransactionInDoubt` for `UNKNOWN`. For `REFUSED`, it is
+        `InvalidRequest`, or `LockLost` if the request was rejected because its lock was lost.
+        """
         outcome = self.outcome
         if outcome is Outcome.COMMITTED:
             return self

@@ -58,7 +58,8 @@ class DutyResult:
     """One of "kept", "broken", "not there", "volatile" or "not run".
 
     "not there" means that the store lacks the method or feature that the duty is about. "volatile"
-    means that the duty is about durability, and the store has `is_volatile` set.
+    means that the duty is about durability, and the store has `is_volatile` set. "not run" means
+    that the test was skipped, for the reason in `note`.
     """
     note: str = ""
     """An explanation of the state."""
@@ -163,8 +164,8 @@ def check_store(
     Args:
         make_store: An async or sync function that opens the store. Each call must open the same
             data. You can also pass its name, as "module:function". The crash tests run in child
-            processes, which import the function by name. If it is a nested function, they are
-            skipped.
+            processes, which import the function by name, so define it at module level. If you pass
+            a nested function, the crash tests are skipped.
         *arguments: The arguments for `make_store`, which must be JSON values or paths.
         words: A `StoreWords` that tells the tests how to write and read a value in your store.
         only: The names of the duties to check. Defaults to all of them.

@@ -35,10 +35,10 @@ def skip_time(service: Any, seconds: float) -> Any:
     inside steps, and locks, still use real time. With a service from `unanimity.sync`, omit the
     `await`.
 
-    Normally, the clock is not advanced while a step is running. There are two exceptions, so that
-    you can test timeouts. The clock advances if a step has called `durable.heartbeat`, but has not
-    called it again for two real seconds. It also advances if a step has been running for two real
-    seconds, and its run has a deadline.
+    If a step is running, the call normally waits for it to finish before it advances the clock.
+    There are two exceptions, so that you can test timeouts. The clock advances if a step has called
+    `durable.heartbeat`, but has not called it again for two real seconds. It also advances if a
+    step has been running for two real seconds, and its run has a deadline.
 
     Examples:
         >>> from unanimity import durable

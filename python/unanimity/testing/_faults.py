@@ -341,9 +341,10 @@ def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
     mapping or a single store, pass `inject.stores` or `inject.store` to your service. When the
     block ends, the wrappers stop injecting faults.
 
-    Stores with `last_resource=True` are not wrapped, so you cannot inject faults into them. If you
-    have killed a process with `crash_before` or `crash_after`, also use `faults` for the service
-    that you start afterwards to recover its work.
+    Stores with `last_resource=True` are not wrapped, so you cannot inject faults into them.
+    `crash_before` and `crash_after` kill the current process, so they require `may_kill=True`. If
+    you have killed a process in that way, also use `faults` for the service that you start
+    afterwards to recover its work.
 
     Examples:
         >>> from unanimity.testing import faults

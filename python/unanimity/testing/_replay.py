@@ -38,13 +38,17 @@ class ReplayResult:
 
     Examples:
         >>> from unanimity.testing import ReplayResult
-        >>> ReplayResult("before commit:stock", "holds").state
+        >>> ReplayResult("before_ask:commit:stock", "holds").state
         'holds'
     """
 
     point: str
     state: str
-    """"holds", "broken" or "not reached"."""
+    """"holds", "broken" or "not reached".
+
+    "holds" means that the check passed, and "broken" that the check or the scenario failed. "not
+    reached" means that the scenario finished without passing this point, so no crash was tested.
+    """
     note: str = ""
     """If the state is "broken", the last part of the process's error output."""
 
@@ -58,9 +62,9 @@ class ReplayReport:
 
     Examples:
         >>> from unanimity.testing import ReplayReport, ReplayResult
-        >>> print(ReplayReport((ReplayResult("before commit:stock", "holds"),)))
+        >>> print(ReplayReport((ReplayResult("before_ask:commit:stock", "holds"),)))
         result after a crash at each point
-          before commit:stock  holds
+          before_ask:commit:stock  holds
     """
 
     results: tuple[ReplayResult, ...]

@@ -232,7 +232,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         """Propose "COMMIT" or "ABORT", and return True once a majority has it on disk.
 
         Returns False if the opposite decision is already final, or if no majority responds in time.
-        In that case, use `get_consensus_status` to read the final decision.
+        To tell these cases apart, call `get_consensus_status`, which returns the final decision if
+        there is one.
 
         Args:
             coordination_id: The coordination to decide. Its first decision is final.
@@ -245,7 +246,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         """Return a coordination's decision, or None if there is none yet.
 
         The dict has the keys "decision", "evidence", "term", "index" and "decided_at". The read is
-        linearizable. Raises NoQuorum if no majority responds.
+        linearizable: it sees every decision that was final before the call, on whichever node it
+        was made. Raises NoQuorum if no majority responds.
 
         Args:
             coordination_id: The id that was passed to `propose_coordination_decision`.
@@ -259,6 +261,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     async def add_node(self, node: str) -> None:
         """Add a node, given as "id=host:port". It becomes a voter once it has caught up.
+
+        Until the new node has copied the cluster's log, it does not count toward the majority.
 
         You can call this on any node. When you start the new node, its `cluster_nodes` must list
         the current nodes and the new node itself.
@@ -312,7 +316,10 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def state(self) -> str:
-        """One of "follower", "candidate", "leader", "learner", "shutdown"."""
+        """One of "follower", "candidate", "leader", "learner", "shutdown".
+
+        A learner is a node that copies the log, but does not vote yet.
+        """
         return self._native.facts()[4]
 
     @property

@@ -75,11 +75,14 @@ class PostgresLockManager(NativeLockManager):
 
 
 class ZooKeeperLockManager(NativeLockManager):
-    """Locks stored in ZooKeeper, shared by all processes and released when the session ends.
+    """Locks stored in ZooKeeper, shared by all processes that use the same servers and root path.
+
+    A process's locks are released when its ZooKeeper session ends.
 
     Args:
         zk_connection_string: The servers, as "host:port,host:port/chroot". The chroot is optional.
-            Connections use TLS if the string starts with "tls://", or if you pass a PEM file.
+            Connections use TLS if the string starts with "tls://", or if you pass `tls_ca`,
+            `tls_cert` or `tls_key`.
         lock_root_path: The ZooKeeper node under which the locks are stored.
         session_timeout_ms: How long the servers keep the locks of a process that no longer
             responds.

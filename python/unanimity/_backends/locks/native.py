@@ -296,7 +296,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     async def renew(self, lock_id: str, lease_seconds: float | None = None) -> bool:
         """Renew a lock's lease. Returns False if the lock is no longer held.
 
-        A lock without a lease needs no renewal, so the call only reports whether it is held.
+        `lease_seconds` is the length of the renewed lease, and defaults to the manager's
+        `lease_seconds`. If neither is set and the lock has no lease, the call only reports whether
+        the lock is held.
         """
         self._attach_to_loop()
         lease = positive(lease_seconds, "lease_seconds") or self._lease
@@ -337,7 +339,10 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return await (run_to_completion(update) if asyncio.isfuture(answer) else update)
 
     async def release_all(self, requester_id: str) -> int:
-        """Release all locks of a requester, and return how many it held."""
+        """Release all locks of a requester, and return how many it held.
+
+        The requester's waiting requests are cancelled too.
+        """
         self._attach_to_loop()
         answer = self._native.release_all(requester_id)
         self._holders.released_all(requester_id)

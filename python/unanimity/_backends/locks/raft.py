@@ -17,7 +17,8 @@ from .native import NativeLockManager
 class RaftLockManager(NativeLockManager):
     """Locks replicated across the nodes of a cluster, with no need for another server.
 
-    `raft` is this process's node, which `start()` also starts.
+    `raft` is the cluster node that this process runs. Starting the lock manager also starts that
+    node.
 
     If a process cannot reach a majority of the nodes for three election timeouts, or for 5 seconds
     if that is longer, it loses its locks. The process measures this time itself, so it knows that

@@ -124,7 +124,7 @@ class WaitGraph(dict[str, list[str]], Drawn):
     def circles(self) -> list[list[str]]:
         """Return the deadlocks, each as a cycle of requesters that wait for each other.
 
-        If several cycles are connected by shared requesters, only one is returned: the shortest.
+        If several cycles have requesters in common, only the shortest of those cycles is returned.
         """
         return wait_circles(self)
 
