@@ -182,6 +182,9 @@ class ServiceClosed(UnanimityError):
 class ServiceElsewhere(UnanimityError, RuntimeError):
     """The service was used from a different event loop, or from a forked process.
 
+    A service works only in the process and the event loop that first used it. Create a separate
+    service for each process and each loop.
+
     Examples:
         >>> import asyncio
         >>> service = memory_service(["stock"])
@@ -272,6 +275,8 @@ class LockTimeout(LockError):
 class DeadlockDetected(LockError):
     """The request was part of a deadlock, and was rejected so that the others can proceed.
 
+    Release the locks that you hold, and try again.
+
     Examples:
         >>> import asyncio
         >>> async with LocalLockManager() as locks:
@@ -298,6 +303,9 @@ class DeadlockDetected(LockError):
 
 class LockLost(LockError):
     """A lock was lost while it was in use.
+
+    This happens, for example, if the lock's lease expires, or if the process cannot reach the lock
+    server. Someone else may have acquired the lock since then.
 
     Examples:
         >>> import asyncio
@@ -436,6 +444,9 @@ class TransactionAborted(TransactionError):
 
 class TransactionFailed(TransactionError):
     """A store did not follow the decision to commit or abort, so an operator must intervene.
+
+    The other stores may have applied the decision, so the stores can be inconsistent. Run
+    `unanimity stuck` to see the cause and the command that resolves the transaction.
 
     Examples:
         >>> from unanimity.testing import faults

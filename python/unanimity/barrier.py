@@ -294,8 +294,9 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
             database and use the same ids.
 
     Entering the block raises `AlreadyCompensated` if the operation arrives after its compensation,
-    and `RuntimeError` if no transaction is open. Do not catch exceptions inside the transaction:
-    your changes must be rolled back together with the barrier's row.
+    and `RuntimeError` if no transaction is open. If your work raises an exception, let it propagate
+    until the database transaction is rolled back. Otherwise the barrier's row could be committed
+    without your changes, and a retry would skip the work.
 
     Examples:
         >>> import sqlite3

@@ -287,10 +287,10 @@ def step(
 
     Args:
         function: The function to decorate.
-        compensation: Undoes the step if the workflow fails. It receives the step's arguments by
-            name, and needs parameters only for those that it uses. If it has a parameter named
-            `result`, that receives the step's result, or None if it is unknown whether the step
-            succeeded.
+        compensation: Undoes the step if the workflow fails. This function receives the step's
+            arguments by name, and needs parameters only for those that it uses. If it has a
+            parameter named `result`, that parameter receives the step's result, or None if it is
+            unknown whether the step succeeded.
         pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
             succeeded.
         read_only: Whether the step changes nothing, like a call to a model. If a replay calls a
@@ -299,7 +299,9 @@ def step(
             result instead, and the run continues.
         max_retries: How many times a failed step is retried.
         timeout_seconds: How long each attempt may take.
-        permanent: The exception classes that are not retried.
+        permanent: The exception classes that mean that the step was rejected and had no effect,
+            such as a declined card. After such an error, the step is neither retried nor
+            compensated.
         name: The name under which calls are recorded. Set it to keep the old name when you rename
             the function.
         backoff: The delays between attempts.
@@ -307,10 +309,10 @@ def step(
         key: The name of the parameter by which calls are grouped for the queue's `max_per_key`,
             such as "tenant". By default, the step has the same key as its run.
         in_doubt: For a pivot, the exception classes that leave it unknown whether the step took
-            effect. Timeouts and lost connections always count as such errors. The usual value is
-            `(Exception,)`. If the outcome is still unknown after the last retry, and the pivot has
-            no compensation, the run waits for an operator. An exception that also matches
-            `permanent` counts as permanent.
+            effect. Timeouts and lost connections always count as such errors. Usually, pass
+            `(Exception,)`, so that every error counts unless it is in `permanent`. If the outcome
+            is still unknown after the last retry, and the pivot has no compensation, the run waits
+            for an operator. An exception that also matches `permanent` counts as permanent.
 
     Examples:
         >>> from unanimity import durable
@@ -462,9 +464,9 @@ def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]
     The process that executes the workflow, the worker, checks the arguments and applies the options
     of the workflow's decorator.
 
-    If the workflow has a queue, the caller does not know that, so the run normally enters the queue
-    only after a worker has read the run from the journal. To have the run enter the queue
-    immediately, pass the queue's name as `queue`.
+    Without the workflow's code, your process cannot see whether the workflow's decorator names a
+    queue. The run therefore normally enters that queue only after a worker has read the run from
+    the journal. To have the run enter the queue immediately, pass the queue's name as `queue`.
 
     Examples:
         >>> from unanimity import durable

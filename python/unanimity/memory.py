@@ -81,7 +81,7 @@ class Fact:
 
     In a search by embedding, `score` is the value that the vector store reports. That may be a
     distance, for which lower is better. In a keyword or hybrid search, `score` is computed from the
-    fact's positions in the rankings.
+    fact's rank by keywords and its rank by embedding, if any, and higher is better.
 
     Examples:
         >>> from unanimity.memory import Fact
@@ -123,7 +123,8 @@ class Memory(AsyncResource):
         files: A store for the text of the facts, which is then kept in files instead of the rows.
         cache: A store that holds complete facts, to speed up `get`.
         journal: The journal of the service that the memory creates.
-        service: An existing service to use instead. It must have the memory's stores.
+        service: An existing service to use, instead of creating one. The stores that you pass to
+            the memory must be among that service's stores.
         keys: To use existing data, pass the column or key pattern that holds the facts' ids in each
             store, such as `{"rows": "notes.id", "files": "notes/{}.txt"}`.
         columns: If you use your own table, maps "text", "metadata" and "subject" to the names of
@@ -133,6 +134,7 @@ class Memory(AsyncResource):
             you can pass facts and queries as plain text.
         history: Whether to keep every version of each fact, and a log of changes for `revert`.
         expiry: The metadata key, such as "expires_at", that holds the time at which a fact expires.
+            `get` and `recall` omit expired facts, and `forget_expired` deletes them.
         graph: Enables the `entities`, `relations` and `derived_from` arguments of `remember`, which
             link a fact to the people or things that it mentions, and to its sources. With True,
             these links are kept in the `rows` store. If you pass a `FalkorStore` or a
@@ -306,6 +308,8 @@ class Memory(AsyncResource):
         tx: Transaction | None = None,
     ) -> None:
         """Update a fact. The fields whose arguments you omit stay unchanged.
+
+        Raises `InvalidRequest` if the fact does not exist.
 
         If you change the text, and the memory has `vectors` but no `embed` function, you must pass
         a new `embedding` too.
@@ -536,7 +540,9 @@ class Memory(AsyncResource):
     async def stale(self, *, limit: int = 100, subject: str | None = None) -> list[Fact]:
         """Return the facts whose sources have changed since they were derived, in id order.
 
-        A fact's sources are the facts and documents that you passed as its `derived_from`.
+        A fact's sources are the facts and documents that you passed as its `derived_from`. To
+        remove a fact from this list, revise it, and pass its sources again:
+        `revise(id, new_text, derived_from=fact.derived_from)`.
         """
         limit = checked_limit(limit)
         check_subject(subject)
@@ -572,7 +578,8 @@ class Memory(AsyncResource):
         """Undo a change in all stores.
 
         If a fact that the change affected has been changed again since then, the call raises
-        `RevertConflict`, and undoes nothing. For `tx`, see `remember`.
+        `RevertConflict`, and undoes nothing. In that case, revert the later change first. For `tx`,
+        see `remember`.
         """
         id = change.id if isinstance(change, MemoryChange) else checked_text(change, "change")
         await self._editor.revert(id, tx)
@@ -631,9 +638,10 @@ class Memory(AsyncResource):
         """Delete everything that belongs to a subject. See `CoordinationService.erase`.
 
         If any process that uses this journal is changing the subject's facts, the call waits for
-        that change to finish, and also deletes the data that the change has written. The receipt's
-        `left` reports data that cannot be attributed to a subject: embeddings without a row, and
-        LangGraph conversations without a subject.
+        that change to finish, and also deletes the data that the change has written. Two kinds of
+        data cannot be attributed to a subject: embeddings without a row, and LangGraph
+        conversations without a subject. The call does not delete such data, but reports it in the
+        receipt's `left`.
         """
         name: Any = str(subject) if isinstance(subject, UUID) or type(subject) is int else subject
         check_subject(name)

@@ -73,7 +73,8 @@ class Saga(Drawn):
     are retried until they succeed. If such a step fails permanently, as with `Permanent`, it waits
     for an operator instead. Any step that can run before the pivot needs a `compensation`, which is
     an operation on the same store. If there is nothing to undo, pass `compensation=None`. If the
-    store itself knows how to undo the step, omit the argument.
+    store has its own compensation for the operation, such as a function that you have registered
+    with a `Participant`, omit the argument.
 
     Examples:
         >>> saga = Saga("trip-1")
@@ -154,8 +155,9 @@ class Saga(Drawn):
             id: The operation id. By default, it is derived from the saga's id.
             after: The steps, or step ids, that must finish first. Defaults to the previous step.
             compensation: The operation that undoes this step. Pass None if there is nothing to
-                undo, or omit it if the store knows how to undo the step.
-            max_retries: The maximum number of retries.
+                undo, or omit it if the store has its own compensation for the operation, as a
+                `Participant` can.
+            max_retries: The maximum number of retries. Defaults to 3.
             timeout_seconds: The timeout for each attempt.
         """
         if isinstance(store, StepCall):
@@ -315,7 +317,8 @@ class Saga(Drawn):
     ) -> CoordinationResult:
         """Run the saga and return its result. With `check=True`, raise unless it committed.
 
-        Running the same saga again waits for the first run, or returns its result.
+        If a saga with the same id and steps was already submitted, its steps are not run again. The
+        call waits for that saga to finish, if necessary, and returns its result.
 
         Args:
             service: The service that has the saga's stores.

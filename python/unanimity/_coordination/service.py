@@ -280,8 +280,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         An earlier process may have died after it recorded the decision to commit or abort a
         transaction, but before the stores applied that decision. This method waits until the stores
-        have applied it, for at most `timeouts.commit_phase_timeout_seconds`. If a store keeps
-        failing, the method logs a warning and returns.
+        have applied it, for at most `timeouts.commit_phase_timeout_seconds`. If a store is still
+        failing after that time, the method logs a warning and returns, and the service keeps
+        retrying in the background.
         """
         await self._ready()
 
@@ -300,8 +301,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         Unfinished work stays in the journal. Another process resumes it, or your service does when
         it next starts. The stores are closed too, unless another service in this process uses them.
 
-        If this call is cancelled, it stops waiting for coordinations, but still closes everything
-        before it returns.
+        If you cancel the task that awaits `close`, the call stops waiting for running
+        coordinations, but still closes everything before it exits.
         """
         if self._shutdown is None and self._started is not None:
             self._check_affinity()
@@ -578,8 +579,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def coordinate_transaction(self, request: CoordinationRequest) -> CoordinationResult:
         """Run a request so that either all stores change or none does, and return the result.
 
-        Invalid requests and store errors are reported in the result rather than raised. Cancelling
-        this call does not stop the coordination. Call `wait_for` with its id to resume waiting.
+        Invalid requests and store errors are reported in the result rather than raised, so check
+        the result's `success`, or call its `raise_for_state()`. Cancelling this call does not stop
+        the coordination. Call `wait_for` with its id to resume waiting.
 
         Args:
             request: The request to run. If you have already submitted the same request with the
@@ -699,9 +701,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def explain(self, request: CoordinationRequest) -> CoordinationPlan:
         """Describe how a request would be run and why, without calling any store.
 
-        Raises `InvalidRequest` if the request is invalid. If the plan says that the request only
-        reads from a store, that is an estimate, based on the text of the operations. When the
-        request runs, the store itself reports whether it has changed anything.
+        Raises `InvalidRequest` if the request is invalid. If the plan gives a store the role "only
+        reads", that is an estimate, based on the text of the operations. When the request runs, the
+        store itself reports whether it has changed anything.
         """
         from .plan import CoordinationPlan
 
@@ -757,17 +759,18 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> _Answer:
         """Call `work(tx)` in a transaction until an attempt commits, and return its result.
 
-        After an abort, `work` is called again in a new transaction, so it should read the data it
-        depends on each time. If no attempt commits, the last error is raised.
+        After an abort, `work` is called again in a new transaction. Read the data that the
+        transaction depends on inside `work`, so that each attempt uses current values. If no
+        attempt commits, the last error is raised.
 
         The call is idempotent. Repeating it with the same id, even after a crash or from another
         process, makes no further changes and returns the recorded result. The result can be any
         value that the journal can store.
 
-        The call as a whole can take longer than `timeout_seconds`, because it also waits for other
-        callers that are retrying the same id. Use `asyncio.wait_for` to limit the total time. The
-        last attempt can still commit after such a timeout, in which case a later call with the same
-        id returns its result.
+        The call as a whole can take longer than `timeout_seconds`, because that timeout applies to
+        each attempt, and because the call also waits for other callers that are retrying the same
+        id. Use `asyncio.wait_for` to limit the total time. The last attempt can still commit after
+        such a timeout, in which case a later call with the same id returns its result.
 
         Args:
             coordination_id: The id that all attempts share.
@@ -840,8 +843,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         of them pass `shared=True`.
 
         Transactions use the same locks: "stock/lamp" is the lock for the key "lamp" in the store
-        "stock". A transaction that you start inside the block does not wait for the block's own
-        lock. If that lock has been lost, the transaction raises `LockLost`.
+        "stock". If you start a transaction inside the block, and it needs the lock that the block
+        holds, it uses that lock without waiting. If the block has lost its lock, for example
+        because the lock server has stalled, any transaction that you start in the block raises
+        `LockLost`.
 
         If you start transactions or other coordinations inside the block, the next caller that
         wants the lock waits until they have finished, even if this process dies. That caller does
@@ -958,10 +963,15 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
         """Decide manually whether a stuck coordination commits or aborts.
 
+        Use this only if the coordination cannot finish automatically. For each coordination,
+        `stuck` suggests what to do. If you have done the work of a parked step by hand, pass
+        "commit". If you have undone that work by hand, pass "abort".
+
         If the coordination is stuck because a store has rejected the decision to commit or abort,
         fix the cause, and then pass "retry" as `outcome`. The service sends the decision to that
-        store again. If the store still rejects it, `InvalidRequest` is raised and nothing is
-        recorded.
+        store again. If the store still rejects the decision, `InvalidRequest` is raised and nothing
+        is recorded. If you have instead repaired the store's data by hand, pass "commit" or "abort"
+        to record the outcome.
 
         Args:
             coordination_id: The id that `stuck` lists.
@@ -1004,8 +1014,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def redrive(self, operation_id: str, coordination_id: str | None = None) -> bool:
         """Retry a step that `dead_letters` lists. Returns False if no such step is parked.
 
-        Pass `coordination_id` if several coordinations have an operation with this id. Raises
-        `InvalidRequest` if the id is ambiguous, or if another process is running the coordination.
+        If several coordinations have an operation with this id, you must also pass
+        `coordination_id`, or the call raises `InvalidRequest`. It also raises that error if another
+        process is running the coordination.
         """
         checked_text(operation_id, "operation_id")
         if coordination_id is not None:

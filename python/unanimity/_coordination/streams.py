@@ -151,8 +151,8 @@ class EventStreams(ServiceInspection):
         """Replay all events to a store, starting from the first one.
 
         Waits until the store has applied every event that existed at the time of the call, and
-        returns the position of the last one. The store is responsible for removing or overwriting
-        its old data.
+        returns the position of the last one. The call does not delete the store's old data. Clear
+        that data first, unless the store's `apply_event` overwrites it.
         """
         checked_text(store_name, "store_name")
         return await self._call_coordinator(Streams.rebuild, store_name)

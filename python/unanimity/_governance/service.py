@@ -65,8 +65,9 @@ class AuditedService(ServiceCore):
         report lists what a repair would do.
 
         The call waits at most `patience` seconds for running coordinations to finish. If one is
-        still running after that, the ids whose data it changes are not compared. The report counts
-        all differences, but lists at most `limit` of them.
+        still running after that, the ids whose data it changes are not compared, and the report
+        counts them in `under_way`. The report counts all differences, but lists at most `limit` of
+        them.
         """
         from .comparison.comparer import Comparer, check_arguments
         from .keys.store_keys import keys_of
@@ -99,10 +100,10 @@ class AuditedService(ServiceCore):
 
         If a table, a key or a record may still hold the person's data, the receipt lists it in
         `locations`, under a name such as "store/rows/address" or "journal/order-7". The receipts of
-        later calls list it too. Review each such location, and call `erase` again. If a location
-        holds none of the person's data, pass its name in `checked`. If it is a journal record, an
-        event or a draft that belongs to the person, pass its name in `confirmed`, and `erase`
-        removes it.
+        later calls list it too. Read the data at each such location, decide whether it belongs to
+        the person, and call `erase` again. If a location holds none of the person's data, pass its
+        name in `checked`. If it is a journal record, an event or a draft that belongs to the
+        person, pass its name in `confirmed`, and `erase` removes it.
         """
         from .erasure.eraser import erase
 

@@ -178,10 +178,10 @@ class CoordinationService(AuditedService, ICoordinationService):
             the decision is sent to any store. Without a consensus service, a decision is final once
             it is in the journal.
         lock_manager: Grants the locks that the `lock` method takes, and those that transactions
-            with "strong" consistency take on their keys. By default, the services that use one
-            journal share their locks.
-        event_bus: Receives the service's events, such as `COORDINATION_COMPLETED`. Any object with
-            a `publish_event` method will do.
+            with "strong" consistency take on their keys. If you pass none, the service uses a
+            built-in lock manager, whose locks apply to all services that use the same journal.
+        event_bus: Receives the service's events, such as `COORDINATION_COMPLETED`. You can pass any
+            object that has a `publish_event` method.
         metrics_collector: Receives the service's metrics, through `increment_counter` and
             `record_histogram`. Defaults to a `PrometheusMetrics`.
         journal: The location of the journal, which is the log of requests and decisions. Pass a
@@ -191,8 +191,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         alerting_service: Receives alerts through `send_alert`. By default, they are logged.
         config: Settings such as timeouts and retention, as a `CoordinationConfig` or a dict. To
             load a YAML file, use `from_config`.
-        node_id: The name of this process's node, if the configuration describes a cluster. The name
-            also appears in alerts.
+        node_id: If the configuration describes a cluster, the name of the cluster node that this
+            process runs. The name also appears in alerts.
         workflows: The workflows that this service executes. If this service only starts workflows,
             and other services execute them, pass an empty list.
 
@@ -403,7 +403,8 @@ class CoordinationService(AuditedService, ICoordinationService):
 
         Args:
             workflow: List only the runs of this workflow.
-            state: List only runs in this state, or in one of these.
+            state: List only runs in this state, such as "parked" or "failed". To select several
+                states, pass a list.
             labels: List only runs that have all of these labels.
         """
         from .._workflows.client.run_listing import list_runs, run_filter
@@ -424,12 +425,14 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> BulkResult:
         """Cancel the unfinished workflow runs that match the filters.
 
-        You must pass at least one filter. If the call is interrupted, repeat it. It skips the runs
-        that it has already cancelled.
+        You must pass at least one of the filters `workflow`, `state`, `labels`, `since` and
+        `until`. If the call is interrupted, repeat it. The repeated call skips the runs that are
+        already cancelled.
 
         Args:
             workflow: Only the runs of this workflow.
-            state: Only runs in this state, or in one of these.
+            state: Only runs in this state, such as "queued" or "parked". To select several states,
+                pass a list.
             labels: Only runs that have all of these labels.
             since: Only runs that were started at this time or later.
             until: Only runs that were started before this time.
@@ -459,7 +462,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Retry the parked workflow runs that match the filters.
 
         A run is parked if it is waiting for an operator or for corrected code. The arguments are
-        those of `cancel_workflows`.
+        those of `cancel_workflows`, and you must pass at least one filter.
         """
         from .._workflows.client.bulk_actions import Selection, retry_all
 
@@ -547,7 +550,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         return await list_schedules(self)
 
     def get_queue(self, name: str | Queue) -> QueueHandle:
-        """Return a handle with which to pause this queue, or to override its limits."""
+        """Return a handle with which to pause the named queue, or to override its limits."""
         from .._workflows.client.queue_handle import QueueHandle
 
         return QueueHandle(self._runs(), name)
@@ -606,12 +609,14 @@ class CoordinationService(AuditedService, ICoordinationService):
         Other readers can see the block's changes before the block ends. Open and close the
         library's clients inside the block. The journal must be a file.
 
-        This is safe only under the rules in `docs/how-to/existing-code.md`, because a restore also
-        undoes whatever other code has written to the parts.
+        A restore also undoes whatever other code has written to the parts. Therefore write to the
+        parts only in protected blocks and transactions, and finish all writes before the block
+        ends. Before you use this method, read the complete rules in `docs/how-to/existing-code.md`.
 
         Entering the block raises `InvalidRequest` if the service would be unable to restore a part
-        exactly. If a restore fails, the block raises `StoreError`. Later blocks that use the same
-        parts also raise `StoreError`, until the restore has succeeded.
+        exactly; `docs/reference/protect.md` lists such parts. If a restore fails, the block raises
+        `StoreError`. Later blocks that use the same parts also raise `StoreError`, until the
+        restore has succeeded.
 
         Args:
             name: The name of the block. Blocks with the same name run one at a time.
@@ -697,7 +702,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the full journal record of a coordination, or None if it is unknown.
 
-        If you display the record of a workflow run, the output also shows the run's first steps.
+        If you display the record of a workflow run, the output also shows the run's first steps. To
+        get the steps as objects, call `get_workflow(id).describe()`.
         """
         record = await self._describe(coordination_id)
         if record is None:

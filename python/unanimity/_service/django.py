@@ -34,9 +34,9 @@ def database_store(
 ) -> blocking.PostgresStore | blocking.SqliteStore | blocking.MySqlStore:
     """Create a store for a database in Django's settings, for use with `atomic`.
 
-    `options` are passed to `PostgresStore`, `SqliteStore` or `MySqlStore`. For a MySQL database,
-    you get a store too, but you cannot use it with `atomic`. During tests, the store uses the test
-    database.
+    `options` are passed to `PostgresStore`, `SqliteStore` or `MySqlStore`. `atomic` does not
+    support MySQL, so write to a `MySqlStore` with `tx.on(store).execute(...)` instead. During
+    tests, the store uses the test database.
 
     Examples:
         >>> from unanimity.contrib.django import database_store

@@ -87,12 +87,13 @@ class Participant(IStorageStore):
     """A store whose operations are Python functions, sync or async.
 
     A function's return value becomes the operation's result. It can have any type that is allowed
-    in a request. Later operations find it in `request.context`. If the function returns an
-    `OperationResult`, the service uses that object as the store's response.
+    in a request. Later operations find the result in `request.context`, under the operation's id.
+    If the function returns an `OperationResult`, the service uses that object as the store's
+    response.
 
     If the function raises, the service cannot tell whether it had an effect, and calls it again.
-    Write it so that a second call with the same `operation_id` has no effect. Raise `Permanent` to
-    signal that the operation had no effect and that a retry would not help.
+    Write the function so that a second call with the same `request.operation_id` has no effect.
+    Raise `Permanent` to signal that the operation had no effect and that a retry would not help.
 
     A request can give an operation its own `compensation`: a dict whose "type" names another
     registered operation. To undo the step, the service calls the function of that other operation,

@@ -201,9 +201,11 @@ def _has_same_classes(one: Any, other: Any) -> bool:
 def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> Any:
     """Send a task as soon as the connection's open transaction commits, and only if it does.
 
-    `connection` is anything that `SqliteStore.outbox`, `PostgresStore.outbox` or
-    `MySqlStore.outbox` in `unanimity.sync` accepts. For the other arguments, see `task_request`.
-    Returns Celery's AsyncResult.
+    `connection` is your own synchronous connection to a SQLite, PostgreSQL or MySQL database, such
+    as a SQLAlchemy session, a driver's connection or the alias of a Django database. The call
+    writes the task to that database's outbox table. To deliver it, a service needs a `TaskStore`,
+    and a store for that database with `serves_outbox=True`. For the other arguments, see
+    `task_request`. Returns Celery's AsyncResult.
 
     In a `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`, you can pass
     the block's `tx` as `connection`. Sending the task then becomes a step of that saga, and needs

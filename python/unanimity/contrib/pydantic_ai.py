@@ -27,9 +27,10 @@ class _Service(Protocol[_Sent]):
 def send_answer(service: _Service[_Sent], token: str, answer: object) -> _Sent:
     """Answer an agent run that is waiting, for example for the approval of a tool call.
 
-    `token` is the token that the run has passed to your `ask` function. You can answer from any
-    process. Only the first answer for a token is used. Like `service.send`, this returns False if
-    the run has finished. With a blocking service, omit the `await`.
+    When the run needs an answer, it calls your `ask` function with a token that identifies the
+    question. Pass that token as `token`. You can answer from any process. Only the first answer for
+    a token is used. Like `service.send`, this returns False if the run has finished. With a
+    blocking service, omit the `await`.
 
     Examples:
         >>> from pydantic_ai import Agent

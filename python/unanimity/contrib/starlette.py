@@ -42,9 +42,9 @@ def service_lifespan(
     The application starts even if a store's server is unavailable. Transactions that need that
     store are aborted until the server is back.
 
-    If a store fails in another way, or a PostgreSQL journal is unreachable, the application still
-    starts, but the service does not. The service keeps trying in the background. Until it succeeds,
-    each use of the service raises the error that prevents it from starting.
+    If a store cannot be opened for any other reason, or a PostgreSQL journal is unreachable, the
+    application still starts, but the service does not. The service keeps trying in the background.
+    Until it succeeds, each use of the service raises the error that prevents it from starting.
 
     At shutdown, running steps get `drain_seconds` to finish (default: `timeouts.drain_seconds`).
     You can nest this lifespan inside your own:

@@ -33,7 +33,8 @@ class KeyChange:
     value, such as `ttl_seconds`.
 
     Normally, a draft is not applied if someone else has changed its data since `add` was called. If
-    `is_checked` is False, the draft cannot detect such a conflict for this change.
+    `is_checked` is False, the draft cannot detect such a conflict for this change, and applies the
+    change even if its data has changed.
 
     Examples:
         >>> from unanimity.durable import KeyChange

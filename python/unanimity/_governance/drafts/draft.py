@@ -80,7 +80,12 @@ class ServiceDraft:
     async def propose(
         self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
     ) -> Proposal:
-        """Submit the draft for review. It is applied when it is approved."""
+        """Submit the draft for review. It is applied when it is approved.
+
+        `reviewers` is a name that you choose for the people who decide, such as "editors". They
+        find the draft with `service.drafts("editors")`. If nobody has decided after
+        `timeout_seconds`, the draft expires.
+        """
         reviewers, seconds = checked_text(reviewers, "reviewers"), checked_timeout(timeout_seconds)
         async with self._next_turn():
             stored = await self._open()

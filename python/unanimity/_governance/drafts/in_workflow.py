@@ -183,7 +183,13 @@ class Draft:
     def ask(
         self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
     ) -> Awaitable[DraftDecision]:
-        """Submit the draft for review, and wait for the decision."""
+        """Submit the draft for review, and wait for the decision.
+
+        `reviewers` is a name that you choose for the people who decide, such as "editors". They
+        find the draft with `service.drafts("editors")`. If nobody has decided after
+        `timeout_seconds`, the draft expires. An approval does not apply the changes, so call
+        `apply` if the decision's `approved` is true.
+        """
         seconds = self._submit(reviewers, timeout_seconds)
 
         async def ask() -> DraftDecision:
@@ -209,7 +215,10 @@ class Draft:
     def propose(
         self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
     ) -> Awaitable[None]:
-        """Submit the draft for review without waiting. It is applied when it is approved."""
+        """Submit the draft for review without waiting. It is applied when it is approved.
+
+        The arguments are those of `ask`.
+        """
         seconds = self._submit(reviewers, timeout_seconds)
 
         async def propose() -> None:

@@ -96,8 +96,9 @@ class Erasure(Printed):
 
     Each string in `left` describes a place that may still hold the person's data, and what to do
     about it. If such a place is a table, a key or a record, `locations` has a short name for it.
-    Review the place, and call `erase` again. Pass the name in `checked` if the place holds none of
-    the person's data, or in `confirmed` if it is a record that belongs to the person.
+    Read the data in that place, decide whether it belongs to the person, and call `erase` again.
+    Pass the name in `checked` if the place holds none of the person's data, or in `confirmed` if it
+    is a record that belongs to the person.
 
     If a key contains the person's identifier, the receipt shows the placeholder `{subject}` instead
     of that identifier. A service does not know about backups, so the receipt never lists them.

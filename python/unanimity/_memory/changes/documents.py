@@ -38,6 +38,10 @@ _SOURCE = "source"
 class DocumentChanges:
     """The numbers of chunks in a document that were added, changed, deleted and left unchanged.
 
+    A chunk is identified by its text. If you edit a chunk's text, one chunk therefore counts as
+    deleted, and one as added. A chunk counts as changed only if its text is the same as before, and
+    something else differs, such as its metadata.
+
     Examples:
         >>> from unanimity.memory import Memory
         >>> memory = Memory(SqliteStore("facts.db"), journal="memory:")

@@ -26,7 +26,8 @@ _HEADERS = ("kind", "coordination", "store", "since", "why", "next step")
 class StuckWork(list["Stuck"], Printed):
     """Coordinations and steps that are making no progress, most severe cause first.
 
-    Each item has a `why` and a `next_step`. `print` shows them as a table.
+    In each item, `why` gives the cause, and `next_step` says what to do. If you print the list, it
+    is shown as a table.
 
     Examples:
         >>> service = memory_service(["stock"])

@@ -128,7 +128,8 @@ class Inspector(ServiceInspection):
     async def locks_graph(self) -> WaitGraph:
         """Return a graph that shows which lock requesters are waiting for which lock holders.
 
-        Raises `LockError` if the inspector cannot read the waiting requests.
+        If the inspector cannot read all locks and waiting requests, the graph could hide a
+        deadlock, so the call raises a `LockError` that gives the reason instead.
         """
         return (await self._read(read_locks)).graph()
 

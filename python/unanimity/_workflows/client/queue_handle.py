@@ -109,7 +109,7 @@ class QueueHandle:
         await self._change({"override": limits}, reason, by)
 
     async def clear_override(self, reason: str = "", *, by: str | None = None) -> None:
-        """Return to the limits that the code declares."""
+        """End the override, and return to the limits that your code passes to `durable.Queue`."""
         await self._change("clear_override", reason, by)
 
     async def _check_declared(self) -> None:

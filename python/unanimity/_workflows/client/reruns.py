@@ -99,14 +99,16 @@ class RerunPlan(Printed):
     The rerun also executes any calls that the original did not get to, but the plan cannot list
     those.
 
-    A rerun normally receives the original run's messages again. It does not receive those that may
-    be responses to a call that it executes again. `dropped_messages` has the topics of those
-    messages.
+    A rerun normally receives the original run's messages again. The exception is a message that may
+    be a response to a call that the rerun executes again, such as the confirmation of a payment
+    that is repeated. `dropped_messages` has the topics of the messages that the rerun would not
+    receive.
 
     `cleanup` names the calls that the original run made while it was handling its error, such as a
     refund in an `except` block. Read-only calls are not listed. The rerun does not undo these
-    calls. If one of them has undone a step, pass that step's name as `from_step` to execute it
-    again.
+    calls. If one of them has undone a step, as a refund undoes a charge, the rerun would still
+    treat that step as completed. To execute the step again, pass its name to `rerun` as
+    `from_step`.
 
     Examples:
         >>> from unanimity import durable

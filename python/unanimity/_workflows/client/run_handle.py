@@ -169,8 +169,10 @@ class WorkflowRun(Generic[_Result]):
         A run is cancelled only once, so further calls do not interrupt its cleanup. Returns False
         if the run has finished, or if it is parked after its pivot.
 
-        A run whose pivot has succeeded cannot be cancelled, and continues. If the pivot is running,
-        it finishes first. Use `result` to learn whether the run was cancelled.
+        A run whose pivot (its point of no return) has succeeded cannot be cancelled, and continues.
+        If the pivot is running, the run is cancelled only if the pivot then fails. A return value
+        of True therefore does not guarantee a cancellation. To find out, await `result()`, which
+        raises `WorkflowCancelled` if the run was cancelled.
 
         You can also cancel a run that is parked because no process has code that can continue it.
         If the workflow function still has cleanup code to run, such as a `finally` block, the
@@ -180,7 +182,11 @@ class WorkflowRun(Generic[_Result]):
         return await self._workflows.cancel(self.id, reason)
 
     async def retry(self, reason: str = "it was retried") -> bool:
-        """Retry a parked run, or the run's parked steps. Returns False if the run has finished."""
+        """Retry a parked run, or the run's parked steps. Returns False if the run has finished.
+
+        A run or a step is parked if it is waiting for an operator or for corrected code. Call this
+        after you have fixed the cause, which `describe()` reports in `message`.
+        """
         return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
 
     @overload
@@ -218,16 +224,18 @@ class WorkflowRun(Generic[_Result]):
         this run has completed and not compensated, it gets the recorded result.
 
         The current code must still make every call with which this run changed something, such as a
-        payment. The rerun retries failed calls and executes new ones only after it has reached all
-        of those calls. If the code omits one of them, the rerun fails with a `StepFailed` that says
-        how to continue.
+        payment. When the rerun makes such a call, it gets the recorded result, and nothing is
+        changed again. Only after it has made all of those calls does it retry failed calls and
+        execute new ones. If the code omits one of those calls, the rerun fails with a `StepFailed`
+        that says how to continue.
 
         A run has at most one rerun, so repeating this call returns the same one.
 
         Args:
             id: The id of the new run. By default, it is derived from this run's.
             from_step: The name of a step to execute again even though it has completed. The steps
-                that followed it are executed again too.
+                that followed it are executed again too, but transactions and pivots are never
+                repeated. `docs/reference/reruns.md` has the exact rules.
             keep: The names of steps whose recorded results are reused even if the code now passes
                 other arguments. You can also name a message topic, to have the rerun receive this
                 run's messages on that topic again.

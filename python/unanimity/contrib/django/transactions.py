@@ -54,8 +54,9 @@ def atomic(
     Like Django's `atomic`, this also works as a decorator, with or without parentheses, and accepts
     a database alias as its first argument.
 
-    Do not use this block inside `django.db.transaction.atomic`. You can use Django's `atomic`
-    inside this block, where it creates a savepoint as usual.
+    Do not use this block inside `django.db.transaction.atomic`, because a rollback of the outer
+    block could not undo the changes to the other stores. You can use Django's `atomic` inside this
+    block, where it creates a savepoint as usual.
 
     A Django `TestCase` never commits its database transaction. In such a test, the ORM's changes
     are therefore made in a savepoint, and rolled back after the test. The changes to the other
