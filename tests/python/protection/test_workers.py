@@ -3,6 +3,8 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import Queue
@@ -10,7 +12,7 @@ from threading import Event, Thread
 
 import pytest
 
-from unanimity import CoordinationService, sync
+from unanimity import CoordinationService, TransactionAborted, sync
 from unanimity._coordination.internals import Internals
 from unanimity.stores import FileStore, Part
 from waiting import eventually
@@ -145,6 +147,46 @@ def test_a_block_is_restored_after_it_has_joined_an_older_thread(blocking):
         assert Path("files/a/own").exists()
         raise Failure
     assert not Path("files/a/own").exists()
+
+
+def write_in_an_older_thread(service, wrap):
+    """Flush a writer's queue in a block that then fails. Raises the writer's error, if any."""
+
+    def work():
+        try:
+            jobs.get()()
+        except TransactionAborted as error:
+            errors.append(error)
+        jobs.task_done()
+
+    def job():
+        with service.transaction(timeout_seconds=seconds) as tx:
+            tx.add("files", "put", key="a/own", value="new")
+
+    jobs, errors, seconds = Queue(), [], 30 if wrap else 1
+    (writer := Thread(target=work)).start()
+    with suppress(Failure), service.protect("block", PART):
+        jobs.put(wrap(job) if wrap else job)
+        jobs.join()
+        assert errors or Path("files/a/own").exists()
+        raise Failure
+    writer.join()
+    assert not Path("files/a/own").exists()
+    if errors:
+        raise errors[0]
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(TransactionAborted, match=r"copy_context\(\)"),
+    reason="nothing shows that the thread works for the block, so it waits, unlike in 0.3.0",
+)
+def test_a_block_can_flush_the_queue_of_an_older_thread(blocking):
+    write_in_an_older_thread(blocking, None)
+
+
+def test_an_older_thread_works_for_the_block_whose_context_it_gets(blocking):
+    write_in_an_older_thread(blocking, lambda job: partial(copy_context().run, job))
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])

@@ -42,7 +42,7 @@ from ..transactions.retry_loop import Backoff
 from .entries import ACTIVE, WAITING, Entries, Entry, is_deadlock_victim, running_names, stalled_by
 from .files import OWN_FOLDER, identity_of_folder
 from .ledger import Ledger, refusal_of_undone
-from .membership import Holder, Member, is_in_block, members_around, members_waiting
+from .membership import Holder, Member, is_in_block, is_open_here, members_around, members_waiting
 from .scopes import (
     OUTSIDE,
     UNSURE,
@@ -78,6 +78,10 @@ _QUIET_SECONDS = 0.1
 # See `UNDOABLE_KEY` in `model/notes.rs`.
 _UNDOABLE_KEY = "unanimity.undoable"
 _SAGAS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY)
+_HOW_TO_JOIN = (
+    "if the block is waiting for this work, call contextvars.copy_context() in the block, and run "
+    "the work in that context"
+)
 _Enlisted = tuple[str, list[str] | None]
 # The passage of a request that can change no part.
 _FREE = nullcontext()
@@ -199,9 +203,12 @@ class Turn:
                     f"{self.entry} and {entries[0]} are waiting for each other's parts; declare "
                     "all parts in the outermost block, or try again"
                 )
-            await self.patience.pause(
-                str(entries[0]) if entries else f"the block '{records[0][1].name}'"
-            )
+            if not entries:
+                await self.patience.pause(f"the block '{records[0][1].name}'")
+            elif entries[0].is_block and is_open_here(entries[0].id):
+                await self.patience.pause(str(entries[0]), _HOW_TO_JOIN)
+            else:
+                await self.patience.pause(str(entries[0]))
 
     async def _obstacles(self) -> tuple[list[Entry], list[tuple[str, Record]], list[Entry]]:
         """Return the entries in the way, the blocks in the way that lack one, and all entries."""

@@ -198,6 +198,11 @@ def is_in_block() -> bool:
     return bool(_open) and any(it.is_open for it in _around.get())
 
 
+def is_open_here(id: str) -> bool:
+    """Whether this process has opened the block with this id."""
+    return any(it.id == id for it in _open)
+
+
 def generated_id(id: str) -> str:
     """Note that no caller knows this id in advance, and return it."""
     for member in _around.get():

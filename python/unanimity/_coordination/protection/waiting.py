@@ -30,12 +30,12 @@ class Patience:
         """The time until the deadline."""
         return None if self._seconds is None else max(0, self._seconds - monotonic() + self._began)
 
-    async def pause(self, holder: str) -> None:
+    async def pause(self, holder: str, advice: str = "stop its process") -> None:
         """Sleep briefly, or raise LockTimeout after the deadline."""
         if self._seconds is not None and monotonic() - self._began > self._seconds:
             raise LockTimeout(
                 f"{holder} is still running after {self._seconds:g} s; try again when it has "
-                "finished, or stop its process"
+                f"finished, or {advice}"
             )
         await self._backoff.sleep()
 
