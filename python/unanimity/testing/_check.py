@@ -31,7 +31,7 @@ KEPT, BROKEN, NOT_THERE, VOLATILE, NOT_RUN = "kept", "broken", "not there", "vol
 
 
 def duty_names() -> list[str]:
-    """Return the names of all duties, in the order in which they are tested.
+    """Return the names of the duties, the rules that `check_store` tests, in the order of testing.
 
     Examples:
         >>> from unanimity.testing import duty_names
@@ -43,7 +43,7 @@ def duty_names() -> list[str]:
 
 @dataclass(frozen=True)
 class DutyResult:
-    """The result of testing one duty.
+    """The result of testing one duty, that is, one of the rules that a store must follow.
 
     Examples:
         >>> from unanimity.testing import acheck_store

@@ -31,9 +31,9 @@ def skip_time(service: BlockingService, seconds: float) -> None: ...
 def skip_time(service: Any, seconds: float) -> Any:
     """Advance the clock of a service's runs by `seconds`, and fire the timers that become due.
 
-    Returns when every run is waiting again. The delays between retries are skipped too. The code
-    inside steps, and locks, still use real time. With a service from `unanimity.sync`, omit the
-    `await`.
+    Returns once every run has finished or is waiting again, for example for a message or a later
+    timer. The delays between retries are skipped too. The code inside steps, and locks, still use
+    real time. With a service from `unanimity.sync`, omit the `await`.
 
     If a step is running, the call normally waits for it to finish before it advances the clock.
     There are two exceptions, so that you can test timeouts. The clock advances if a step has called

@@ -102,7 +102,7 @@ class Held:
         self._reached, self._released = asyncio.Event(), asyncio.Event()
 
     async def reached(self) -> None:
-        """Wait until a call reaches the point."""
+        """Wait until the service has made the call that you named in `Faults.hold`."""
         await self._reached.wait()
 
     def release(self) -> None:
@@ -110,7 +110,7 @@ class Held:
         self._released.set()
 
     async def passed(self) -> None:
-        """Pause a call until `release` is called. The wrappers call this; your test need not."""
+        """Pause a store call until `release` is called. For internal use by `faults`."""
         self._reached.set()
         await self._released.wait()
 
@@ -141,7 +141,9 @@ class Faults:
     """Injects faults into store calls, and records the calls. Returned by `faults`.
 
     In each method, `point` names a call and a store, as in "prepare:stock". The calls are
-    "prepare", "commit", "abort", "list", "execute", "compensate" and "apply".
+    "prepare", "commit", "abort", "list", "execute", "compensate" and "apply". Each stands for the
+    store's method whose name begins with that word, such as `prepare_transaction`,
+    `list_prepared_transactions` or `apply_event`.
 
     `nth` is the first such call that the fault applies to, counting from 1. `times` is the number
     of calls that it applies to. For example, `nth=2, times=3` affects the second, third and fourth
@@ -184,7 +186,7 @@ class Faults:
         self._add(point, "delay", nth, times, seconds)
 
     def hold(self, point: str, *, nth: int = 1, times: int | None = 1) -> Held:
-        """Pause a call to the store until the test releases it."""
+        """Pause a call to the store until you call `release()` on the returned `Held`."""
         held = Held()
         self._add(point, "hold", nth, times, held)
         return held
@@ -267,7 +269,7 @@ class Faults:
         self._rules.append(_Rule(point, kind, nth, times, value))
 
     async def ask(self, question: str, name: str, call: Callable[[], Any], type: str) -> Any:
-        """Make one call to a store, with its faults. The wrappers call this; your test need not."""
+        """Call a store, and inject the faults that apply. For internal use by `faults`."""
         points = (f"{question}:{name}", f"{question}:{name}:{type}")
         self.passed.append(points[0])
         due = {rule.kind: rule for rule in self._rules if rule.fires(points)}
@@ -342,9 +344,9 @@ def faults(target: Any, *, may_kill: bool = False) -> Iterator[Faults]:
     block ends, the wrappers stop injecting faults.
 
     Stores with `last_resource=True` are not wrapped, so you cannot inject faults into them.
-    `crash_before` and `crash_after` kill the current process, so they require `may_kill=True`. If
-    you have killed a process in that way, also use `faults` for the service that you start
-    afterwards to recover its work.
+    `crash_before` and `crash_after` kill the current process, so they require `may_kill=True`.
+    After such a crash, your test starts a new service to recover the unfinished transactions. Wrap
+    that service in `faults` too, even if you inject no faults into it.
 
     Examples:
         >>> from unanimity.testing import faults

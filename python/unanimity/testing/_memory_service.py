@@ -29,8 +29,9 @@ def memory_service(
     """Create a service with an in-memory journal and short timeouts, for tests.
 
     `stores` is a mapping of your stores, or a list of names, each of which gets a `MemoryStore`.
-    `timeouts` overrides keys in the configuration's `timeouts` section; by default, each phase
-    times out after one second. Other keyword arguments are passed to `CoordinationService`.
+    `timeouts` overrides keys in the configuration's `timeouts` section. By default, a transaction
+    times out after five seconds, and acquiring locks, preparing and committing each time out after
+    one second. Other keyword arguments are passed to `CoordinationService`.
 
     Examples:
         >>> from unanimity.testing import memory_service

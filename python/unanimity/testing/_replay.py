@@ -136,14 +136,15 @@ def replay(
             and stores there.
         scenario: An async function that takes the service and does the work to be interrupted.
         check: An async function that takes the recovered service, and raises if the data is wrong.
-        points: The names of the crash points to test, such as "before_ask:commit:stock". By
-            default, they are found by running the scenario once. For a crash at a step, the name
-            contains the id of the step's coordination. Give your coordinations fixed ids, so that
-            the names are the same each time the scenario runs.
+        points: The names of the crash points to test, such as "before_ask:commit:stock". That point
+            is just before the store "stock" is asked to commit. By default, the scenario is run
+            once without a crash, and every point that it passes is tested. The name of a point at a
+            step contains the id of the step's saga or other coordination. Give your coordinations
+            fixed ids, so that the names are the same each time the scenario runs.
         occurrences: A scenario can pass the same point several times, for example at each record
-            that a workflow writes. This is the number of those passes at which a crash is tested.
-            With 2, one test crashes at the first pass, and another at the second. With None, there
-            is a test for every pass.
+            that a workflow writes. By default, a crash is tested only the first time that the
+            scenario reaches each point. With 2, another test crashes the second time, and so on.
+            With None, a crash is tested every time.
         seconds: The timeout of each process.
 
     Examples:

@@ -35,13 +35,16 @@ async def read_value(store: Any, key: str) -> str | None:
 
 @dataclass(frozen=True)
 class StoreWords:
-    """Describes a store's operations to the tests. The defaults fit the built-in key-value stores.
+    """Tells `check_store` how to write and read a value in your store.
+
+    Each field is a function. The defaults fit the built-in key-value stores, which have the
+    operations "put" and "delete", and a `get` method.
 
     `put(key, value)` and `undo(key)` return operations, as JSON-serializable dicts. `undo` returns
-    the operation that undoes a put on a key that had no value. If the store can undo a put without
-    being given such an operation, set `undo` to None. `read(store, key)` returns the committed
-    value as a string, or None, and may be async. `bad(key)` returns an operation that the store
-    must reject.
+    the operation that undoes a put on a key that had no value. If the store's
+    `compensate_operation` can undo a put without being given such an operation, set `undo` to None.
+    `read(store, key)` returns the committed value as a string, or None, and may be async.
+    `bad(key)` returns an operation that the store must reject.
 
     Examples:
         >>> from unanimity.testing import StoreWords, acheck_store

@@ -112,7 +112,7 @@ class LockInfo:
         position: The position among the holders, or among the waiting requests, starting at 0.
         since: When the lock was granted, or when the request began to wait.
         expires_at: When the lease or the wait expires, or None if it does not.
-        fencing_token: The token of a held lock.
+        fencing_token: For a held lock, a number that increases with each grant, as in `ActiveLock`.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -176,7 +176,11 @@ class ActiveLock:
 
 @dataclass
 class Deadlock:
-    """A detected deadlock. Each requester in the cycle waits for the next, the last for the first.
+    """A deadlock that a lock manager has detected, and has broken by rejecting one request.
+
+    `deadlock_cycle` lists the ids of the requesters involved. Each was waiting for the next one,
+    and the last was waiting for the first. `victim_transaction` is the requester whose request was
+    rejected, and `resource_id` is the resource that it was waiting for.
 
     Examples:
         >>> async with LocalLockManager() as locks:

@@ -44,7 +44,8 @@ class PostgresLockManager(NativeLockManager):
 
     `dsn` is a URL or a string of key=value pairs. If a process does not reach the database for
     `session_timeout_ms`, it loses its locks. Deadlock detection runs when a request starts waiting,
-    and then every `detection_interval_seconds`. The tables are created if they do not exist.
+    and then every `detection_interval_seconds`. The manager creates the tables that store the locks
+    if they do not exist.
 
     Examples:
         >>> locks = PostgresLockManager("postgresql://app@localhost/shop")

@@ -97,12 +97,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the manager, and check that its backend responds. Idempotent."""
+        """Open the manager, and check that its server responds, if it uses one. Idempotent."""
         self._attach_to_loop()
         await self._resolve(self._native.reach())
 
     async def close(self) -> None:
-        """Release all locks that this process holds, and cancel its waiting requests."""
+        """Release all locks acquired through this manager, and cancel its waiting requests."""
         if self._closed:
             return
         if self._opened is not None:
@@ -180,16 +180,19 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     ) -> LockAcquisitionResult:
         """Request a lock, and wait until it is granted or the request fails.
 
-        A timeout or a deadlock is reported in the result; an unavailable server raises LockError. A
-        lock with a lease is lost when the lease expires, unless you extend it with `renew`.
+        After a timeout or a deadlock, the result's `acquired` is False, and its `error_message`
+        gives the reason. If the manager uses a server, and that server is unavailable, the call
+        raises LockError. With `lease_seconds`, you lose the lock after that time, unless you extend
+        it with `renew`.
 
         Args:
             resource_id: The name to lock, of at most 256 characters.
-            lock_type: The lock's mode.
+            lock_type: The lock's mode, such as `LockType.EXCLUSIVE` or `LockType.SHARED`.
             requester_id: The owner of the lock. Pass the same id to `release_lock`.
             timeout_seconds: How long to wait. With 0, the call does not wait. With None, it waits
                 indefinitely, unless the manager has `max_wait_time_seconds`.
-            lease_seconds: The time after which the lock expires. Defaults to the manager's lease.
+            lease_seconds: The time after which the lock expires. Defaults to the `lease_seconds`
+                with which you created the manager. If neither is set, the lock does not expire.
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
@@ -294,11 +297,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return getattr(getattr(self, method), "__func__", None) is _OWN_METHODS[method]
 
     async def renew(self, lock_id: str, lease_seconds: float | None = None) -> bool:
-        """Renew a lock's lease. Returns False if the lock is no longer held.
+        """Postpone the expiry of a lock. Returns False if the lock is no longer held.
 
-        `lease_seconds` is the length of the renewed lease, and defaults to the manager's
-        `lease_seconds`. If neither is set and the lock has no lease, the call only reports whether
-        the lock is held.
+        The lock then expires `lease_seconds` from now. That argument defaults to the
+        `lease_seconds` with which you created the manager. If neither is set, the call raises
+        InvalidRequest for a lock that has an expiry time. For a lock that never expires, it only
+        reports whether the lock is held.
         """
         self._attach_to_loop()
         lease = positive(lease_seconds, "lease_seconds") or self._lease
@@ -316,13 +320,14 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     async def downgrade(
         self, lock: str | ActiveLock, lock_type: LockType | str, requester_id: str | None = None
     ) -> ActiveLock | None:
-        """Downgrade a lock to a weaker mode, so that others can share the resource.
+        """Change a lock to a weaker mode, such as from `EXCLUSIVE` to `SHARED`.
 
-        The resource is never unlocked in between. Returns the new lock, or None if the old one is
-        no longer held. The new lock has a new id and a new fencing token, and keeps the lease. If
-        you pass an ActiveLock from `lock()`, that object is updated, and your `async with` block
-        continues with the weaker lock. If you pass a lock id, also pass `requester_id`. Cancelling
-        this call does not prevent the downgrade.
+        You keep holding the resource during the change, so no other writer can lock it in between.
+        Returns the new lock, or None if the old one is no longer held. The new lock has a new id
+        and a new `fencing_token`, and expires when the old one would have expired. If you pass an
+        ActiveLock from `lock()`, that object is updated, and your `async with` block continues with
+        the weaker lock. If you pass a lock id, also pass `requester_id`. Cancelling this call does
+        not prevent the downgrade.
         """
         self._attach_to_loop()
         held: ActiveLock | None = None
@@ -398,6 +403,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     def on_lost(self, callback: LostCallback) -> None:
         """Register `callback(lock_id, requester_id, reason)`, called for each lock that is lost.
 
+        A lock is lost if it ends without its owner releasing it, for example because its
+        `lease_seconds` have passed.
+
         The callback runs on the manager's event loop, and can be a coroutine function.
         """
         self._listeners.add("on_lost", callback)
@@ -408,12 +416,16 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         The callback is called for each held lock when the server stops responding. The lock remains
         valid for `seconds_left`. If the server responds within that time, the callbacks of
         `on_resumed` are called. Otherwise the lock is lost. The callback runs on the manager's
-        event loop, and can be a coroutine function.
+        event loop, and can be a coroutine function. A `LocalLockManager` has no server, so it never
+        calls the callback.
         """
         self._listeners.add("on_suspended", callback)
 
     def on_resumed(self, callback: ResumedCallback) -> None:
-        """Register `callback(lock_id, requester_id)`, called when the server responds again.
+        """Register `callback(lock_id, requester_id)` for the end of a server outage.
+
+        The callback is called for each lock that is still held when the server responds again. A
+        `LocalLockManager` has no server, so it never calls the callback.
 
         The callback runs on the manager's event loop, and can be a coroutine function.
         """

@@ -20,13 +20,14 @@ class RaftLockManager(NativeLockManager):
     `raft` is the cluster node that this process runs. Starting the lock manager also starts that
     node.
 
-    If a process cannot reach a majority of the nodes for three election timeouts, or for 5 seconds
-    if that is longer, it loses its locks. The process measures this time itself, so it knows that
-    it has lost the locks before any other process can acquire them.
+    A process loses its locks if it cannot reach a majority of the nodes for three times the node's
+    `election_timeout_ms`, which makes 15 seconds by default. That limit is never less than 5
+    seconds. The process measures the time with its own clock, so it learns that it has lost the
+    locks before any other process can acquire them.
 
     If a request would cause a deadlock, even between processes, that is detected as soon as the
-    request arrives. Fencing tokens are derived from positions in the cluster's log, so they always
-    increase.
+    request arrives. A lock's `fencing_token` is derived from a position in the cluster's log, so a
+    later holder of the resource always gets a higher token.
 
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]

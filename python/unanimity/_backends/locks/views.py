@@ -36,7 +36,11 @@ class LockTable(list[LockInfo], Printed, Framed):
     """
 
     note: str | None = None
-    """If the list may be incomplete, the reason for that. Otherwise None."""
+    """Why the list may be incomplete, or None if there is no such reason.
+
+    For example, the note may say that another process uses a different lock manager, whose locks
+    are not listed.
+    """
 
     processes: Mapping[str, str] = MappingProxyType({})
     """The host and process of each requester, by the requester's id.
