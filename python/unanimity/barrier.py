@@ -38,7 +38,10 @@ _entry_count = itertools.count(1)
 
 
 class AlreadyCompensated(Permanent):
-    """The operation arrived after its compensation, and must have no effect.
+    """Raised by `barrier` if an operation is called after its compensation has already run.
+
+    This can happen if the operation's call was delayed. Nothing would undo the operation's work
+    now, so the `with barrier(...)` block is not executed.
 
     Examples:
         >>> import sqlite3
@@ -98,7 +101,8 @@ class First:
     def result(self) -> Any:
         """The result of the first execution, or None if it was not set.
 
-        You can assign any value that is allowed in a request.
+        You can assign a JSON value, or a value of one of the other types in
+        `docs/reference/values.md`, such as `bytes` or `datetime`.
         """
         return None if self._json is None else _value_of(self._json)
 
@@ -287,16 +291,18 @@ def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: s
             SQLAlchemy session or connection. It must have an open transaction. Async connections
             require `async with`.
         request: The `OperationRequest` that the store received.
-        work: Pass "compensate" in the method that undoes the operation. If the operation was never
-            executed, `first` is then false, because there is nothing to undo.
+        work: Pass "compensate" in the method that undoes the operation. In that method, the block's
+            value `first` is false if the operation was never executed, because there is nothing to
+            undo.
         scope: A name that distinguishes barriers with the same coordination id and operation id.
             Pass different names if one step has several barriers, or if several services share a
             database and use the same ids.
 
-    Entering the block raises `AlreadyCompensated` if the operation arrives after its compensation,
-    and `RuntimeError` if no transaction is open. If your work raises an exception, let it propagate
-    until the database transaction is rolled back. Otherwise the barrier's row could be committed
-    without your changes, and a retry would skip the work.
+    Entering the block raises `AlreadyCompensated` if the operation has already been compensated,
+    which can happen if the operation's call was delayed. It raises `RuntimeError` if no transaction
+    is open. If your work raises an exception, let it propagate until the database transaction is
+    rolled back. Otherwise the barrier's row could be committed without your changes, and a retry
+    would skip the work.
 
     Examples:
         >>> import sqlite3

@@ -191,7 +191,8 @@ def workflow(
         function: The function to decorate.
         name: The name under which runs are recorded. Set it to keep the old name when you rename
             the function.
-        queue: The queue in which each run waits for a slot.
+        queue: A `Queue` that limits how many runs work at a time. Each run waits until the queue
+            lets it start.
         key: The name of the parameter by which runs are grouped, such as "tenant". The argument
             that a run gets for that parameter is the run's key. Queues, debouncing, `replace` and
             `join` apply to each key separately.
@@ -202,13 +203,14 @@ def workflow(
         replace: Whether starting a run cancels the unfinished run that has the same key.
         join: Whether a new run joins the unfinished run that has the same key, instead of being
             executed. Messages that you send to the new run then go to the unfinished run, and the
-            new run's handle acts on that run: `result()`, for example, returns its result. If the
-            workflow function returns while such a message is unread, the service calls the function
-            again, so that it can read the message. This happens only if the function has called
-            `receive` for the message's topic before.
+            new run's handle acts on that run: `result()`, for example, returns its result. Suppose
+            that you start the new run and send it a message in one transaction, and the workflow
+            function returns without reading that message. If the function has ever called `receive`
+            for the message's topic, the service calls the function again, so that it can read the
+            message. Otherwise the message is dropped.
         timeout_seconds: If a run has not finished within this time, it is cancelled, and fails with
-            `WorkflowTimedOut`. The time counts from the run's start, or from its `start_at` if it
-            has one.
+            `WorkflowTimedOut`. The time counts from the run's start, or from the time that you have
+            set with `options(start_at=...)`.
 
     Examples:
         >>> from unanimity import durable
@@ -291,8 +293,8 @@ def step(
             arguments by name, and needs parameters only for those that it uses. If it has a
             parameter named `result`, that parameter receives the step's result, or None if it is
             unknown whether the step succeeded.
-        pivot: Whether the step is the point of no return. Nothing is compensated after a pivot has
-            succeeded.
+        pivot: Whether the step is the point of no return. Once such a step, called a pivot, has
+            succeeded, the steps before it are no longer compensated, even if the workflow fails.
         read_only: Whether the step changes nothing, like a call to a model. If a replay calls a
             finished step with different arguments, for example after a code change, the run is
             normally parked: it waits for corrected code. A read-only step returns its recorded
@@ -305,14 +307,16 @@ def step(
         name: The name under which calls are recorded. Set it to keep the old name when you rename
             the function.
         backoff: The delays between attempts.
-        queue: The queue in which each attempt waits for a slot.
+        queue: A `Queue` that limits how many attempts run at a time. Each attempt waits until the
+            queue lets it start.
         key: The name of the parameter by which calls are grouped for the queue's `max_per_key`,
             such as "tenant". By default, the step has the same key as its run.
-        in_doubt: For a pivot, the exception classes that leave it unknown whether the step took
-            effect. Timeouts and lost connections always count as such errors. Usually, pass
-            `(Exception,)`, so that every error counts unless it is in `permanent`. If the outcome
-            is still unknown after the last retry, and the pivot has no compensation, the run waits
-            for an operator. An exception that also matches `permanent` counts as permanent.
+        in_doubt: For a pivot, the exception classes after which the step may or may not have taken
+            effect. The outcome is always treated as unknown after a timeout or a lost connection.
+            Usually, pass `(Exception,)`, so that it is treated as unknown after every error that is
+            not in `permanent`. If the outcome is still unknown after the last retry, and the pivot
+            has no compensation, the run waits for an operator. An exception that also matches
+            `permanent` counts as permanent.
 
     Examples:
         >>> from unanimity import durable
@@ -366,12 +370,13 @@ def call(
 ) -> Coroutine[Any, Any, Any]:
     """Run `function()` as a step called `name`, and record its result.
 
-    Use this if a step needs values that the journal cannot store: the function can take them from
-    its enclosing scope. The call cannot have a compensation. The options are those of `step`.
+    The arguments of an ordinary step are stored in the journal. If a step needs a value that cannot
+    be stored, such as an open connection, use `call` instead, and let `function` take the value
+    from its enclosing scope. The call cannot have a compensation. The options are those of `step`.
 
     The journal also records a hash of the strings, bytes, integers and UUIDs that the function
-    takes from its scope. If you repeat the run with `WorkflowRun.rerun`, the hash tells the new run
-    which recorded call corresponds to this one.
+    takes from its scope, such as `url` in `lambda: fetch(url)`. If you repeat the run with
+    `WorkflowRun.rerun`, the new run compares these hashes to find the recorded result of each call.
 
     Examples:
         >>> from unanimity import durable
@@ -489,6 +494,9 @@ def continue_as_new(
 ) -> Awaitable[NoReturn]:
     """Call the current workflow again with these arguments and an empty history. Does not return.
 
+    A run's history is the record of its steps and messages, and resuming the run takes longer as
+    the history grows. Call this regularly in a run that never ends.
+
     The run keeps its id, unread messages, labels, streams and queue slot. Its earlier steps can no
     longer be compensated. Raises `InvalidUse` if a step or a child is still open.
 
@@ -529,9 +537,9 @@ def _in_run(name: str, function: Callable[..., Any], *arguments: Any) -> Awaitab
 def publish(stream: str, value: Any) -> Awaitable[None]:
     """Append a value to a stream of the current run, from the workflow or from one of its steps.
 
-    This call does not wait until the value is on disk. Once the value is on disk, any process can
-    read it with `WorkflowRun.follow` or `WorkflowRun.latest`. In a synchronous function, omit the
-    `await`.
+    A stream is a named list of values with which a run reports its progress or output. This call
+    does not wait until the value is on disk. Once the value is on disk, any process can read it
+    with `WorkflowRun.follow` or `WorkflowRun.latest`. In a synchronous function, omit the `await`.
 
     Args:
         stream: The name that readers pass to `follow` or `latest`.
@@ -583,13 +591,14 @@ def transaction(
     You can define a second transaction that undoes the first if the workflow fails. It also takes
     effect exactly once. In a block, add its operations to `tx.compensation`. With the decorator,
     pass a function as `compensation`. That function receives the transaction first, and then the
-    same arguments as the compensation of a `step`. `pivot` and `name` work as for a step.
+    decorated function's arguments by name, like the compensation of a `step`.
 
     Args:
         function: The function to decorate. Omit it in `async with durable.transaction() as tx`.
         compensation: A function that adds the operations that undo this transaction.
-        pivot: Whether the transaction is the point of no return.
-        name: The name under which the step is recorded.
+        pivot: Whether the transaction is the point of no return. Once such a transaction has
+            committed, the steps before it are no longer compensated, even if the workflow fails.
+        name: The name under which the transaction is recorded as a step of the run.
 
     Examples:
         >>> from unanimity import durable
@@ -866,7 +875,8 @@ def heartbeat(checkpoint: Any = ...) -> None:
 
     If the step should stop, this function raises an exception that derives from `BaseException`, so
     that `except Exception` does not catch it. That happens if the attempt was cancelled or has
-    timed out, or if the service is closing and `timeouts.drain_seconds` have passed.
+    timed out, or if the service is closing and has already waited for the step as long as the
+    setting `timeouts.drain_seconds` allows.
 
     To save the step's progress, pass a `checkpoint`. The latest checkpoint is written to the
     journal at most once every ten seconds, and again when the attempt ends. The next attempt finds

@@ -69,12 +69,15 @@ class Saga(Drawn):
     By default, a step runs after the previous one. To choose the steps that it waits for, list them
     in `after`. With `after=[]`, it waits for no other step.
 
-    The pivot is the point of no return: once it succeeds, nothing is compensated, and later steps
-    are retried until they succeed. If such a step fails permanently, as with `Permanent`, it waits
-    for an operator instead. Any step that can run before the pivot needs a `compensation`, which is
-    an operation on the same store. If there is nothing to undo, pass `compensation=None`. If the
-    store has its own compensation for the operation, such as a function that you have registered
-    with a `Participant`, omit the argument.
+    You can add a step with `pivot` instead of `step`. That step, the pivot, is the point of no
+    return: once it succeeds, nothing is compensated, and later steps are retried until they
+    succeed. If a later step fails permanently, for example by raising `Permanent`, it is not
+    retried. It waits until an operator calls `service.redrive` or `service.resolve`.
+
+    Any step that can run before the pivot needs a `compensation`, which is an operation on the same
+    store. If there is nothing to undo, pass `compensation=None`. If the store has its own
+    compensation for the operation, such as a function that you have registered with a
+    `Participant`, omit the argument.
 
     Examples:
         >>> saga = Saga("trip-1")
@@ -98,7 +101,10 @@ class Saga(Drawn):
 
     @classmethod
     def of(cls, described: Any) -> Saga:
-        """Build a saga from a request or a `service.describe` record, to validate or draw it."""
+        """Build a `Saga` from a `CoordinationRequest`, or from the result of `service.describe`.
+
+        You can then validate the saga with `check`, or draw it with `to_text` or `to_svg`.
+        """
         saga = cls(described.coordination_id)
         for index, operation in enumerate(described.operations):
             known = {"operation_id": f"{saga.coordination_id}:{index}", **operation}
@@ -146,7 +152,10 @@ class Saga(Drawn):
         max_retries: int | None = None,
         timeout_seconds: float | None = None,
     ) -> SagaStep:
-        """Add a step: either a store operation, or a step function with bound arguments.
+        """Add a step: either a store operation, or a call of a step function.
+
+        A step function is a function that you have decorated with `Participant.step`. To add a call
+        of the step function `charge`, write `saga.step(charge.bind("ann", amount=90))`.
 
         Args:
             store: The name of a store, or the result of a step function's `bind(...)`.
@@ -201,9 +210,10 @@ class Saga(Drawn):
     def pivot(self, *arguments: Any, **options: Any) -> SagaStep:
         """Add the pivot, the saga's point of no return. It needs no compensation.
 
-        The arguments are the same as for `step`. After the last attempt, it may still be unknown
-        whether the pivot took effect. The pivot is then compensated if it has a compensation.
-        Otherwise, it waits for an operator.
+        The arguments are the same as for `step`. If the pivot's last attempt fails with an error
+        such as a timeout, the service cannot know whether the pivot took effect. If you have given
+        the pivot a compensation, the service then runs that compensation. Otherwise the saga waits
+        until an operator calls `service.redrive` or `service.resolve`.
         """
         step = self.step(*arguments, **options)
         self._operations[step.index]["pivot"] = True
@@ -258,9 +268,10 @@ class Saga(Drawn):
     def check(self, stores: Mapping[str, Any] | None = None) -> None:
         """Validate the saga. Raises `InvalidRequest` if it cannot run.
 
-        If you pass a service's `stores`, this also checks that they can compensate each step. If
-        you added a step with a store object instead of a name, this call looks up the object in
-        `stores`, and the step uses the name that it has there.
+        If you pass a service's `stores`, this also checks that they can compensate each step. A
+        step that you have added with `on` or `bind` refers to a store object, not to a name. If
+        that object is in `stores`, this call sets the step's store name to the object's key in
+        `stores`.
         """
         for operation in self._operations if stores is not None else ():
             store = operation["store"]
@@ -275,7 +286,10 @@ class Saga(Drawn):
         consistency_level: str = "strong",
         metadata: dict[str, Any] | None = None,
     ) -> CoordinationRequest:
-        """Build the request, validating as much as is possible without the stores."""
+        """Return the saga as a request that you can pass to `service.coordinate_transaction`.
+
+        This first calls `check()`, without the stores. The arguments are those of `run`.
+        """
         self.check()
         return self._request(self.operations, timeout_seconds, consistency_level, metadata)
 

@@ -86,10 +86,10 @@ class ParticipantOperation:
 class Participant(IStorageStore):
     """A store whose operations are Python functions, sync or async.
 
-    A function's return value becomes the operation's result. It can have any type that is allowed
-    in a request. Later operations find the result in `request.context`, under the operation's id.
-    If the function returns an `OperationResult`, the service uses that object as the store's
-    response.
+    A function's return value becomes the operation's result. It can be a JSON value, or have one of
+    the other types in `docs/reference/values.md`, such as `bytes` or `datetime`. Later operations
+    find the result in `request.context`, under the operation's id. If the function returns an
+    `OperationResult`, that object's status determines whether the operation has succeeded.
 
     If the function raises, the service cannot tell whether it had an effect, and calls it again.
     Write the function so that a second call with the same `request.operation_id` has no effect.
@@ -98,6 +98,9 @@ class Participant(IStorageStore):
     A request can give an operation its own `compensation`: a dict whose "type" names another
     registered operation. To undo the step, the service calls the function of that other operation,
     with the dict as `request.operation`.
+
+    A `Participant` cannot take part in two-phase commit or event sourcing. It inherits methods such
+    as `prepare_transaction` and `apply_event` from `IStorageStore`, but does not implement them.
 
     Examples:
         >>> payments = Participant("payments")
@@ -179,7 +182,11 @@ class Participant(IStorageStore):
 
     @property
     def request(self) -> OperationRequest:
-        """The request of the running step. You can build an idempotency key from its ids."""
+        """Inside a function decorated with `step`, the `OperationRequest` of the current call.
+
+        Its `transaction_id` and `operation_id` are the same in every attempt, so you can combine
+        them into an idempotency key for an external service.
+        """
         from .step_functions import current_request
 
         return current_request()
@@ -193,10 +200,11 @@ class Participant(IStorageStore):
         return self._result_of(await found.run(request))
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo the operation.
+        """Undo an operation that a saga has executed, or may have executed.
 
-        If the operation has a `compensation` field, that is executed. Otherwise, the function that
-        was registered as its compensation is called.
+        If the operation has a `compensation` dict, this calls the function that is registered for
+        that dict's "type". If the operation has no `compensation` field, this calls the function
+        that you have registered with `ParticipantOperation.compensation`.
         """
         undoing = request.operation.get("compensation")
         if undoing is None and "compensation" in request.operation:

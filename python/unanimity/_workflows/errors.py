@@ -24,7 +24,10 @@ class StepFailed(UnanimityError):
 
 
 class WorkflowCancelled(UnanimityError):
-    """The run was cancelled or aborted. Its steps were compensated, unless it was past its pivot.
+    """The run was cancelled, or an operator aborted it, for example with `unanimity abort`.
+
+    The run's steps were compensated, unless its pivot step, the point of no return, had already
+    succeeded.
 
     Examples:
         >>> from unanimity import durable

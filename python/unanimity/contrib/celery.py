@@ -53,6 +53,10 @@ _LOCAL_OPTIONS = ("producer", "result_cls", "retry", "retry_policy", "task_type"
 class TaskStore(Participant):
     """A store with one operation, "send", which sends a task to a Celery application's broker.
 
+    Add this store to your service, and send tasks with `send_after_commit`. You need not call the
+    methods that the store inherits from `Participant`. A sent task cannot be rolled back, so the
+    store does not implement the methods of two-phase commit, such as `prepare_transaction`.
+
     Examples:
         >>> from celery import Celery
         >>> from unanimity.contrib.celery import TaskStore
@@ -82,7 +86,11 @@ class TaskStore(Participant):
 
 
 def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
-    """Create the request that sends a task, for use with `await store.outbox(connection, request)`.
+    """Create a request that sends a task. In async code, use this instead of `send_after_commit`.
+
+    Pass the request to the `outbox` method of your database's store, as in
+    `await rows.outbox(connection, request)`. The task is then sent if the connection's open
+    transaction commits.
 
     `signature` is a single task with its arguments and options, such as `send_receipt.s(7)` or
     `send_receipt.s(7).set(queue="mails")`. `store` is the name of the `TaskStore` in the service.
@@ -203,9 +211,10 @@ def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> 
 
     `connection` is your own synchronous connection to a SQLite, PostgreSQL or MySQL database, such
     as a SQLAlchemy session, a driver's connection or the alias of a Django database. The call
-    writes the task to that database's outbox table. To deliver it, a service needs a `TaskStore`,
-    and a store for that database with `serves_outbox=True`. For the other arguments, see
-    `task_request`. Returns Celery's AsyncResult.
+    writes the task to that database's outbox, a table of requests that start once your transaction
+    has committed. To deliver the task, a service needs a `TaskStore`, and a store for that database
+    with `serves_outbox=True`. For the other arguments, see `task_request`. Returns Celery's
+    AsyncResult.
 
     In a `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`, you can pass
     the block's `tx` as `connection`. Sending the task then becomes a step of that saga, and needs
@@ -276,8 +285,9 @@ def attempt_id(task: Any) -> str:
 def serve_in_workers(service: sync.CoordinationService) -> None:
     """Start the service in every process in which a Celery worker runs tasks.
 
-    This works with all of Celery's pools. Call it in the module that defines the application. If a
-    database is unavailable when a worker starts, the service keeps trying in the background.
+    This works with all of Celery's pools. Call it in the module that defines the Celery
+    application. If a database is unavailable when a worker starts, the service keeps trying in the
+    background.
 
     Examples:
         >>> from unanimity import sync

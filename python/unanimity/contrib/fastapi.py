@@ -48,4 +48,7 @@ async def _get_blocking_service(service: Service) -> sync.CoordinationService:
 
 
 BlockingService = Annotated[sync.CoordinationService, Depends(_get_blocking_service)]
-"""Like `Service`, but for a plain `def` endpoint. The service's methods block instead."""
+"""Annotate a parameter of a plain `def` endpoint with this type to receive the service.
+
+You get a `unanimity.sync.CoordinationService`, whose methods you call without `await`.
+"""

@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from ._langchain import LangChainStore
 else:
     LangChainStore = LateClass("_langchain", "LangChainStore")
-    """A LangChain vector store backed by a `Memory`, either async or from `unanimity.sync`."""
+    """A LangChain vector store that keeps its data in a unanimity `Memory`.
+
+    Pass a `unanimity.memory.Memory` or a `unanimity.sync.Memory` as the first argument.
+    """
 
 __all__ = ["LangChainStore"]

@@ -16,8 +16,14 @@ else:
     LangGraphCheckpointer = LateClass(
         "_langgraph_parts.checkpointer", "LangGraphCheckpointer", "langgraph"
     )
-    """A LangGraph checkpointer backed by a `Memory`, either async or from `unanimity.sync`."""
+    """A LangGraph checkpointer that keeps its data in a unanimity `Memory`.
+
+    Pass a `unanimity.memory.Memory` or a `unanimity.sync.Memory` as the first argument.
+    """
     LangGraphStore = LateClass("_langgraph_parts.store", "LangGraphStore", "langgraph")
-    """A LangGraph store backed by a `Memory`, either async or from `unanimity.sync`."""
+    """A LangGraph store that keeps its data in a unanimity `Memory`.
+
+    Pass a `unanimity.memory.Memory` or a `unanimity.sync.Memory` as the first argument.
+    """
 
 __all__ = ["LangGraphCheckpointer", "LangGraphStore"]

@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from ._llama_index import LlamaIndexStore
 else:
     LlamaIndexStore = LateClass("_llama_index", "LlamaIndexStore")
-    """A LlamaIndex vector store backed by a `Memory`, either async or from `unanimity.sync`."""
+    """A LlamaIndex vector store that keeps its data in a unanimity `Memory`.
+
+    Pass a `unanimity.memory.Memory` or a `unanimity.sync.Memory` as the first argument.
+    """
 
 __all__ = ["LlamaIndexStore"]

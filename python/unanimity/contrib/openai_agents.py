@@ -42,7 +42,9 @@ _DIGITS = 12
 
 
 class MemorySession:
-    """An OpenAI Agents SDK session backed by a `Memory`, either async or from `unanimity.sync`.
+    """An OpenAI Agents SDK session that keeps its items in a unanimity `Memory`.
+
+    `memory` is a `unanimity.memory.Memory` or a `unanimity.sync.Memory`.
 
     `subject` identifies the person whom the conversation belongs to, so that `Memory.erase` can
     delete it with that person's other data. To search the session's items, use

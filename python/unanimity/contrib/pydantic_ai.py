@@ -13,7 +13,11 @@ if TYPE_CHECKING:
     from ._pydantic_ai import UnanimityDurability
 else:
     UnanimityDurability = LateClass("_pydantic_ai", "UnanimityDurability", "pydantic-ai")
-    """A pydantic-ai capability that records an agent's model requests and tool calls as steps."""
+    """A pydantic-ai capability that records an agent's model requests and tool calls as steps.
+
+    Create the agent with `capabilities=[UnanimityDurability()]`, and run it inside a workflow.
+    After a crash, only the requests and calls without a recorded result are repeated.
+    """
 
 __all__ = ["UnanimityDurability", "send_answer"]
 
@@ -27,10 +31,11 @@ class _Service(Protocol[_Sent]):
 def send_answer(service: _Service[_Sent], token: str, answer: object) -> _Sent:
     """Answer an agent run that is waiting, for example for the approval of a tool call.
 
-    When the run needs an answer, it calls your `ask` function with a token that identifies the
-    question. Pass that token as `token`. You can answer from any process. Only the first answer for
-    a token is used. Like `service.send`, this returns False if the run has finished. With a
-    blocking service, omit the `await`.
+    When the run needs an answer, it calls the function that you have passed to pydantic-ai's
+    `HandleDeferredToolCalls` or `wait_for_external_event`, such as `ask` in the example. That
+    function receives a token that identifies the question. Pass that token as `token`. You can
+    answer from any process. Only the first answer for a token is used. Like `service.send`, this
+    returns False if the run has finished. With a blocking service, omit the `await`.
 
     Examples:
         >>> from pydantic_ai import Agent

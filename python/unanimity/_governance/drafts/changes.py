@@ -24,11 +24,12 @@ _KEYS_SHOWN = 5
 
 @dataclass(frozen=True)
 class KeyChange:
-    """The value of a key or a fact before and after a change.
+    """The value of a store's key, or of a fact in a `Memory`, before and after a draft's change.
 
     `before` is None if the change creates the key, and `after` is None if the change deletes it.
 
-    For some operations, such as SQL statements, the values are unknown. `operation` then has the
+    For some operations, such as SQL statements, the draft cannot know the values before and after
+    the change. The attribute `operation` then describes the change instead, as a dict of the
     operation's fields. For a `put`, `operation` has only the fields other than the key and the
     value, such as `ttl_seconds`.
 

@@ -66,7 +66,8 @@ class ServiceDraft:
     async def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
 
-        The operations that the function adds to `tx` take effect only when the draft is applied.
+        `tx` is a transaction that only records the operations that the function adds to it. They
+        take effect when the draft is applied.
         """
         inner, arguments, results = checked_function(function), Arguments(args, kwargs), []
 

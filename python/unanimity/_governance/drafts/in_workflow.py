@@ -51,7 +51,8 @@ class DraftDecision:
     """The result of `Draft.ask`. `state` is "approved", "rejected", "expired" or "erased".
 
     "expired" means that nobody decided within `timeout_seconds`. "erased" means that the draft
-    contained a person's data, and `erase` has deleted it.
+    contained a person's data, and its content was cleared when that person's data was deleted with
+    `erase`.
 
     Examples:
         >>> from unanimity.durable import DraftDecision
@@ -162,7 +163,8 @@ class Draft:
     def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
 
-        The operations that the function adds to `tx` take effect only when the draft is applied.
+        `tx` is a transaction that only records the operations that the function adds to it. They
+        take effect when the draft is applied.
         """
         inner = checked_function(function)
         name, shape = getattr(inner, "__name__", "add"), Shape(inner, skips_first=True)
@@ -215,9 +217,10 @@ class Draft:
     def propose(
         self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
     ) -> Awaitable[None]:
-        """Submit the draft for review without waiting. It is applied when it is approved.
+        """Submit the draft for review, and continue without waiting for the decision.
 
-        The arguments are those of `ask`.
+        A reviewer's approval applies the changes, so do not call `apply`. The arguments are those
+        of `ask`.
         """
         seconds = self._submit(reviewers, timeout_seconds)
 

@@ -84,9 +84,9 @@ class Proposal(Printed):
     ) -> bool:
         """Approve the draft. Returns False if it was already decided.
 
-        To ensure that the reviewer approves exactly what they saw, pass the `digest` of the
-        proposal that you showed them. If the draft differs from it, the call raises
-        `InvalidRequest`.
+        To ensure that the reviewer approves exactly what they saw, keep `proposal.digest`, a hash
+        of the draft's content, when you show them the proposal, and pass it as `digest`. If the
+        stored draft has another digest, the call raises `InvalidRequest`.
 
         If a workflow is waiting for the decision in `Draft.ask`, it is up to that workflow to apply
         the changes. Otherwise this call applies them, or raises `DraftOutdated` if the data that
@@ -110,9 +110,10 @@ class Proposal(Printed):
         return row is not None
 
     async def revert(self, reviewers: str | None = None) -> Proposal:
-        """Propose a new draft that undoes this applied one, by default to the same reviewers.
+        """Create a draft that undoes this applied draft, and submit it for review.
 
-        Raises `RevertConflict` if one of the draft's keys has changed since it was applied.
+        The new draft goes to `reviewers`, or by default to the reviewers of this draft. Raises
+        `RevertConflict` if one of the draft's keys has changed since it was applied.
         """
         await self._check_applied()
         reviewers = checked_text(reviewers or self.reviewers, "reviewers")

@@ -87,10 +87,13 @@ class StepRecord:
 
 @dataclass(frozen=True)
 class DeadLetter:
-    """A parked step: its retries are exhausted, and it is waiting for `redrive` or `resolve`.
+    """A step that has no retries left, and is parked until an operator acts.
+
+    To try the step again, call `service.redrive`. If you have done or undone its work by hand, call
+    `service.resolve`.
 
     `work` is "execute" if the step itself has failed, or "compensate" if its compensation has.
-    `attempts` is the number of times that this was tried.
+    `attempts` is the number of times that the failed step or compensation was tried.
 
     Examples:
         >>> service = memory_service(["stock"])

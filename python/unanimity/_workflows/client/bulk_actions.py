@@ -59,10 +59,11 @@ _MICROSECOND = timedelta(microseconds=1)
 class BulkResult:
     """What `cancel_workflows`, `retry_workflows` or `rerun_workflows` has done, or would do.
 
-    `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
-    retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
-    the reasons for the first 20 failures, by run id. If you cancel a run whose pivot step has
-    already begun, the run may still complete, so it is counted in `skipped`.
+    `matched` is the number of runs that match the filters that you passed. Of these runs, `changed`
+    counts those that were cancelled, retried or rerun, `skipped` those that needed no action, and
+    `failed` those that could not be changed. `errors` has the reasons for the first 20 failures, by
+    run id. If you cancel a run whose pivot step (its point of no return) has already begun, the run
+    may still complete, so it is counted in `skipped`.
 
     `note` explains a result that might mislead you. For example, if you misspell a workflow's name,
     the note says that the journal has no run of that workflow.

@@ -68,8 +68,8 @@ class QueueSummary(Viewed):
     """How much work is waiting and running in a queue, and the queue's current limits.
 
     `changes` lists what operators have done to the queue. If the summary comes from
-    `service.queues()`, it lists only the pause and the override that are in effect. If it comes
-    from `QueueHandle.describe()`, it lists the last 20 changes.
+    `service.queues()`, it lists only the changes that are still in effect: a pause, an override of
+    the limits, or both. If it comes from `QueueHandle.describe()`, it lists the last 20 changes.
 
     Examples:
         >>> from unanimity import durable

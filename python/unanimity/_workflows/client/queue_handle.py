@@ -30,8 +30,8 @@ class QueueHandle:
     A change is stored in the journal, so it applies in every process, and survives deployments. It
     affects all runs and step attempts that the queue has not started yet.
 
-    The journal records the `reason` for each change, and who made the change. Pass that person's
-    name as `by`. It defaults to the user who runs this process.
+    Each method that changes the queue takes a `reason`, and the name of the person who makes the
+    change as `by`. The journal records both. `by` defaults to the user who runs this process.
 
     Examples:
         >>> from unanimity import durable
@@ -69,7 +69,7 @@ class QueueHandle:
         await self._change("pause", reason, by)
 
     async def resume(self, reason: str = "", *, by: str | None = None) -> None:
-        """End a pause."""
+        """End a pause, so that the queue starts runs and step attempts again."""
         await self._change("resume", reason, by)
 
     async def override(

@@ -99,10 +99,10 @@ class RerunPlan(Printed):
     The rerun also executes any calls that the original did not get to, but the plan cannot list
     those.
 
-    A rerun normally receives the original run's messages again. The exception is a message that may
-    be a response to a call that the rerun executes again, such as the confirmation of a payment
-    that is repeated. `dropped_messages` has the topics of the messages that the rerun would not
-    receive.
+    A rerun normally receives the original run's messages again. However, if the rerun executes a
+    call again, such as a payment, it does not receive the messages that may have been responses to
+    the original call, such as the old payment's confirmation. `dropped_messages` has the topics of
+    the messages that the rerun would not receive.
 
     `cleanup` names the calls that the original run made while it was handling its error, such as a
     refund in an `except` block. Read-only calls are not listed. The rerun does not undo these

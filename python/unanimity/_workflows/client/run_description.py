@@ -90,7 +90,8 @@ class WorkflowStep:
 
     `error` and `traceback` describe the step's most recent error, and are None once the step has
     succeeded. `failures` describes the first failed attempt and the last 20 failed attempts.
-    `errors` has a (time, error) pair for each of those last 20.
+    `errors` is a shorter form of `failures`, with a (time, error message) pair for each of the last
+    20 failed attempts.
 
     `kind` is "step", "transaction", "child" or "compensation". `is_reused` is True if the run is a
     rerun that took this outcome from the original run, without making the call. `checkpoint` is the
@@ -188,11 +189,11 @@ class WorkflowMessage:
 class WorkflowDescription(Drawn):
     """A snapshot of a run. Notebooks display it as a timeline and a table of its steps.
 
-    `state` is one of the states that `unanimity list --runs` shows, such as "running" or "parked".
-    `message` says what the run is waiting for, or why it is parked or has failed. `children` has
-    the ids of its child workflows, and if the run is itself a child, `parent` is the id of the run
-    that started it. If the run has finished, `unread` counts the messages that it never received,
-    by topic.
+    `state` is one of the states that `unanimity list --runs` shows, such as "running", "completed"
+    or "parked" (waiting for an operator or for corrected code). `message` says what the run is
+    waiting for, or why it is parked or has failed. `children` has the ids of its child workflows,
+    and if the run is itself a child, `parent` is the id of the run that started it. If the run has
+    finished, `unread` counts the messages that it never received, by topic.
 
     `generation` counts the run's calls of `continue_as_new`. `steps` and `messages` cover only the
     time since the last such call. `streams` counts the values published to each stream. `queue` is
@@ -205,11 +206,11 @@ class WorkflowDescription(Drawn):
     `arguments` and `result` hold plain data, such as dicts and lists, with `***` in place of
     credentials.
 
-    `queue_position` is the position in `queue`, starting at 1. `process` names the process that
-    currently has the run in memory, if there is one. If this run is a rerun, `rerun_of` is the id
-    of the original. If this run has been rerun, `rerun_as` is the id of the new run. If the run had
-    to wait in a queue, `began_at` is when it began to execute. `deadline` is when the run times
-    out.
+    If the run or one of its steps is waiting in a queue, `queue_position` is its estimated position
+    there, starting at 1. `process` names the process that currently has the run in memory, if there
+    is one. If this run is a rerun, `rerun_of` is the id of the original. If this run has been
+    rerun, `rerun_as` is the id of the new run. If the run had to wait in a queue, `began_at` is
+    when it began to execute. `deadline` is when the run times out.
 
     Examples:
         >>> from unanimity import durable

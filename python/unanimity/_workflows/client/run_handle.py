@@ -110,7 +110,10 @@ class WorkflowRun(Generic[_Result]):
         raise TransactionFailed(message, result=ended)
 
     async def status(self) -> CoordinationResult:
-        """Return the current state. `outcome` is UNKNOWN until the run has finished."""
+        """Return the run's current state, without waiting for the run to finish.
+
+        The `outcome` of the returned object is `Outcome.UNKNOWN` until the run has finished.
+        """
         found = await self._workflows.service.get_coordination_status(self.id)
         if found is None:
             raise self._not_found()
@@ -167,17 +170,20 @@ class WorkflowRun(Generic[_Result]):
         are compensated after that.
 
         A run is cancelled only once, so further calls do not interrupt its cleanup. Returns False
-        if the run has finished, or if it is parked after its pivot.
+        if the run has finished. It also returns False if the run has passed its point of no return,
+        the pivot step, and is now parked, which means that it waits for an operator or for
+        corrected code.
 
         A run whose pivot (its point of no return) has succeeded cannot be cancelled, and continues.
         If the pivot is running, the run is cancelled only if the pivot then fails. A return value
         of True therefore does not guarantee a cancellation. To find out, await `result()`, which
         raises `WorkflowCancelled` if the run was cancelled.
 
-        You can also cancel a run that is parked because no process has code that can continue it.
-        If the workflow function still has cleanup code to run, such as a `finally` block, the
-        cancellation waits until you deploy corrected code. Otherwise the service compensates the
-        run's steps without calling the function.
+        You can also cancel a run that is parked because of its code, for example because the
+        deployed workflow no longer matches the run's recorded steps. If the workflow function still
+        has cleanup code to run, such as a `finally` block, the cancellation waits until you deploy
+        corrected code. Otherwise the service compensates the run's steps without calling the
+        function.
         """
         return await self._workflows.cancel(self.id, reason)
 
@@ -225,9 +231,9 @@ class WorkflowRun(Generic[_Result]):
 
         The current code must still make every call with which this run changed something, such as a
         payment. When the rerun makes such a call, it gets the recorded result, and nothing is
-        changed again. Only after it has made all of those calls does it retry failed calls and
-        execute new ones. If the code omits one of those calls, the rerun fails with a `StepFailed`
-        that says how to continue.
+        changed again. The rerun starts to retry failed calls and to execute new ones only after it
+        has received all of those recorded results. If the code omits one of those calls, the rerun
+        fails with a `StepFailed` that says how to continue.
 
         A run has at most one rerun, so repeating this call returns the same one.
 
@@ -240,8 +246,9 @@ class WorkflowRun(Generic[_Result]):
                 other arguments. You can also name a message topic, to have the rerun receive this
                 run's messages on that topic again.
             allow: The names of steps that can safely run again, or not at all. The rerun does not
-                fail if the code now omits such a step, calls it earlier, or passes it different
-                arguments. A call with different arguments gets a new `idempotency_key()`.
+                fail if the code now omits such a step, calls it earlier than this run did, or
+                passes it different arguments. A call with different arguments gets a new
+                `idempotency_key()`.
             dry_run: If True, nothing is started, and the call returns a `RerunPlan`, which says
                 what would be reused and what would run.
         """

@@ -57,9 +57,10 @@ _PAGE = 200
 class WorkflowSummary:
     """A run in a list. `service.get_workflow(run.id)` returns its handle.
 
-    `waits_for` says what an open run is doing or waiting for. If the run is failing, is parked or
-    has failed, `message` gives the reason. Otherwise it equals `waits_for`. If the run is a child
-    workflow, `parent` is the id of the run that started it.
+    `waits_for` says what an open run is doing or waiting for. If the run is retrying a step, has
+    failed, or is parked (waiting for an operator or for corrected code), `message` gives the
+    reason. Otherwise `message` equals `waits_for`. If the run is a child workflow, `parent` is the
+    id of the run that started it.
 
     Examples:
         >>> from unanimity import durable

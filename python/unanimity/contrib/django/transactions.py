@@ -44,11 +44,14 @@ def atomic(
     store: str | None = None,
     **request: Any,
 ) -> Any:
-    """Atomically commit the block's ORM changes and the operations added to the transaction.
+    """Commit changes to Django models and changes to other stores atomically.
+
+    In a `with atomic() as tx` block, use the ORM as usual, and add the operations for the other
+    stores to `tx`.
 
     `service` defaults to the service that the UNANIMITY_SERVICE setting defines. `using` is a
-    database alias. If the service has several stores for that database, pass the right one as
-    `store`. Other keyword arguments, such as `coordination_id`, are passed to
+    database alias. If the service has several stores for that database, pass the name of the one to
+    use as `store`. Other keyword arguments, such as `coordination_id`, are passed to
     `CoordinationService.transaction`.
 
     Like Django's `atomic`, this also works as a decorator, with or without parentheses, and accepts
