@@ -112,9 +112,16 @@ def members_of(found: Definition) -> dict[str, Definition]:
     for base in found.node.bases:
         parent = find(found.module, ast.unparse(base).partition("[")[0])
         for name, inherited in (members_of(parent) if parent else {}).items():
+            if name not in members and _is_placeholder(inherited.node):
+                continue
             own = members.setdefault(name, inherited)
             members[name] = Definition(own.module, own.node, own.doc or inherited.doc)
     return members
+
+
+def _is_placeholder(node: ast.stmt) -> bool:
+    """Whether it is a default of `IStorageStore`, which stands for a method that a store lacks."""
+    return isinstance(node, _Function) and "_missing" in map(ast.unparse, node.decorator_list)
 
 
 @functools.cache
