@@ -353,12 +353,15 @@ def _check_writable(aggregate: object) -> None:
 
 
 class Aggregates(Generic[_Aggregate]):
-    """Loads and saves the aggregates of one class, each as a stream in a service's journal.
+    """Loads and saves objects of the class `kind`, whose state is rebuilt from their events.
 
-    An aggregate is an object whose state is rebuilt from its events; see `event`. `store` is the
-    name of a store that implements `apply_event`. By default, `add`, `save` and `change` wait until
-    that store has applied the new events. With `consistency_level="eventual"`, they return once the
-    events are in the journal.
+    Such an object is called an aggregate. Each call of one of its `@event` methods records an
+    event. The service's journal keeps the events of each aggregate as one sequence, called a
+    stream.
+
+    `store` is the name of one of the service's stores, which must implement `apply_event`. By
+    default, `add`, `save` and `change` wait until that store has applied the new events. With
+    `consistency_level="eventual"`, they return once the events are in the journal.
 
     With `snapshot_every=100`, an aggregate's attributes are saved every 100 events, and loading
     starts from the latest snapshot. If you change your code so that the same events produce

@@ -139,7 +139,7 @@ class HttpStore(IStorageStore):
         return await self._call("compensate", step_body(request), request.timeout_seconds)
 
     async def close(self) -> None:
-        """Close the threads and the connections. Prepared transactions stay prepared."""
+        """Close this client's connections, without aborting any prepared transactions."""
         threads, self._threads = self._threads, None
         if threads is not None and self._process == os.getpid():
             threads.shutdown(wait=False, cancel_futures=True)

@@ -216,12 +216,16 @@ class NativeStore(IStorageStore):
             return vars(self).setdefault(name, self._make_native())
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Validate the operations, persist them without making them visible, and vote.
+        """Validate the operations, save them without making them visible, and vote on the commit.
 
-        The store votes "ABORT" if the transaction has lost one of its locks to a later transaction.
-        To detect that, it records each request's `fencing_tokens`, and compares them with those of
-        earlier requests; see `PrepareRequest`. If you build a request yourself and use a plain int
-        as a token, the store treats it as the token of an exclusive lock.
+        The service calls this in the first phase of a two-phase commit. The returned vote is
+        "COMMIT" if the store promises that it can commit, or "ABORT" if it rejects the transaction.
+
+        The store also votes "ABORT" if this transaction has lost a lock, for example because the
+        lock expired, and a later transaction has since used that lock in this store. The store
+        detects this from `request.fencing_tokens`, which are numbers that increase each time a lock
+        is granted; see `PrepareRequest`. If you call this method yourself, for example in a test,
+        you can pass plain ints as tokens, and the store assumes that their locks are exclusive.
         """
         answer: tuple[str, str | None] = await call_engine(
             self._native.prepare,
@@ -251,7 +255,7 @@ class NativeStore(IStorageStore):
         return await self._step(request, undo=False)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo an operation by executing the one in its `compensation` field.
+        """Undo a saga step by executing the operation in `request.operation["compensation"]`.
 
         A repeated call has no effect.
         """
@@ -298,7 +302,7 @@ class NativeStore(IStorageStore):
         return answer
 
     async def close(self) -> None:
-        """Close files and connections. Prepared transactions stay prepared."""
+        """Close any files and connections, without aborting the prepared transactions."""
         await run_to_completion(asyncio.to_thread(self._native.close))
 
     def __repr__(self) -> str:
@@ -313,7 +317,11 @@ class SqlStore(ReadsRows, NativeStore):
     """The SQLAlchemy dialect names of the database."""
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return SqlOperations(add)
 
     def _snapshot(self) -> RowSnapshot:
@@ -327,9 +335,9 @@ class SqlStore(ReadsRows, NativeStore):
         service runs the request once. That service needs a store for this database that was created
         with `serves_outbox=True`. If your transaction rolls back, the request never runs.
 
-        `connection` must be connected to this store's database. It can be any connection that
-        `Transaction.enlist` accepts, or one from a MySQL driver such as PyMySQL, aiomysql or
-        asyncmy.
+        `connection` must be connected to this store's database. For SQLite and PostgreSQL, it can
+        be any connection that `Transaction.enlist` accepts. For MySQL and MariaDB, use a connection
+        from a driver such as PyMySQL, aiomysql or asyncmy.
 
         Raises `InvalidRequest` if the request is invalid.
         """
@@ -340,8 +348,9 @@ class SqlStore(ReadsRows, NativeStore):
     def after_commit(self, connection: Any, coordination_id: str | None = None) -> OutboxBlock:
         """Collect operations in an `async with` block, to run after your transaction commits.
 
-        When the block exits, the operations are written to the outbox in the open transaction of
-        `connection`, as with `outbox`. If that transaction commits, a service runs the operations
+        When the block exits, the operations are written to the outbox, which is a table of requests
+        in this store's database. That write is part of the open transaction of `connection`, your
+        own connection to the database. If your transaction commits, a service runs the operations
         once. That service needs a store for this database that was created with
         `serves_outbox=True`. If the transaction rolls back, the operations never run.
 
@@ -382,7 +391,11 @@ class MemoryStore(NativeStore):
         super().__init__(self._create_native(name), name)
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return KeyValueOperations(add)
 
     async def get(self, key: str) -> Any:
@@ -390,7 +403,7 @@ class MemoryStore(NativeStore):
         return await call_engine(self._native.get, key)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys, in no particular order.
+        """Yield lists of the committed keys that start with `prefix`, in no particular order.
 
         If the store's data changes while you iterate, a key can appear more than once.
         """
@@ -423,7 +436,11 @@ class FileStore(NativeStore):
         super().__init__(self._create_native(name, root=self._path), name)
 
     def operations_for(self, add: AddOperation) -> FileOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return FileOperations(add)
 
     async def get(self, key: str) -> bytes | None:
@@ -436,7 +453,11 @@ class FileStore(NativeStore):
         return None if content is None else content.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys, in no particular order."""
+        """Yield lists of the committed keys, in no particular order.
+
+        To list only the files under one folder, pass the folder and a slash as `prefix`, as in
+        "2030/". Any text after the last slash in `prefix` is ignored.
+        """
         return pages_of(keys_of_folder(self._path, prefix))
 
     def part(self, folder: str | os.PathLike[str] = "") -> Part:
@@ -476,11 +497,12 @@ class SqliteStore(SqlStore, _OffersRows):
         name: The name that identifies the store in error and log messages.
         last_resource: Whether this store is a transaction's last resource. A last resource does not
             prepare. It commits after all other stores have prepared, and they commit only if its
-            commit succeeds. With True, this store is always the last resource. With "auto", it is
-            the last resource if you pass a connection to its file to `Transaction.enlist`. Without
-            such a connection, "auto" chooses it only if the transaction writes to this store, and
-            to no other store that has "auto" or True. `CoordinationService.explain` shows which
-            store is chosen.
+            commit succeeds. With True, this store is always the last resource. With False, it never
+            is. With "auto", it is the last resource if you open your own connection to the same
+            file, and pass that connection to `Transaction.enlist`. If you enlist no connection,
+            "auto" makes this store the last resource only if the transaction writes to it, and to
+            no other store whose `last_resource` is "auto" or True. `CoordinationService.explain`
+            shows which store is chosen.
         foreign_keys: Whether foreign keys are enforced. By default, they are enforced in a file
             that a `SqliteStore` has created, but not in a file that another program has created. If
             you pass True or False, the setting is saved in the file.
@@ -541,10 +563,11 @@ class PostgresStore(SqlStore, _OffersRows):
             commit succeeds. With True, this store is always the last resource. With None, it is the
             last resource in two cases: you pass a connection to its database to
             `Transaction.enlist`, or the server cannot prepare because its
-            `max_prepared_transactions` is 0. With "auto", it can also be chosen if the transaction
-            writes to this store, and to no other store that has "auto" or True. With False, it is
-            never the last resource, and you get an error if the server cannot prepare.
-            `CoordinationService.explain` shows which store is chosen.
+            `max_prepared_transactions` is 0. With "auto", the store is the last resource in those
+            two cases, and can also be chosen if the transaction writes to it, and to no other store
+            whose `last_resource` is "auto" or True. With False, it is never the last resource, and
+            you get an error if the server cannot prepare. `CoordinationService.explain` shows which
+            store is chosen.
         serves_outbox: With True, a service that has this store runs the requests that `outbox` and
             `after_commit` have written to the database's `unanimity_outbox` table.
 
@@ -625,8 +648,9 @@ class MySqlStore(SqlStore):
         last_resource: Whether this store is a transaction's last resource. A last resource does not
             prepare. It commits after all other stores have prepared, and they commit only if its
             commit succeeds. With True, this store is always the last resource. With "auto", it is
-            chosen only if the transaction writes to this store, and to no other store that has
-            "auto" or True. `CoordinationService.explain` shows which store is chosen.
+            the last resource only if the transaction writes to it, and to no other store whose
+            `last_resource` is "auto" or True. `CoordinationService.explain` shows which store is
+            chosen.
         serves_outbox: With True, a service that has this store runs the requests that `outbox` and
             `after_commit` have written to the database's `unanimity_outbox` table.
 
@@ -733,7 +757,11 @@ class RedisStore(NativeStore):
         super().__init__(native, name)
 
     def operations_for(self, add: AddOperation) -> RedisOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return RedisOperations(add)
 
     async def get(self, key: str) -> bytes | None:
@@ -746,7 +774,7 @@ class RedisStore(NativeStore):
         return None if value is None else value.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys, in no particular order.
+        """Yield lists of the committed keys that start with `prefix`, in no particular order.
 
         If the store's data changes while you iterate, a key can appear more than once.
         """

@@ -35,8 +35,8 @@ class CoordinationEventHandler:
     may be sync or async.
 
     If `coordination_service` already reports its metrics to the same collector, the handler records
-    no metrics, so that nothing is counted twice. If the bus carries the events of other services,
-    and you want to count them in that collector, pass None as `coordination_service`.
+    no metrics, so that nothing is counted twice. To make the handler count every event regardless,
+    for example because the events come from other services, pass None as `coordination_service`.
 
     Args:
         coordination_service: The service whose events the handler receives, or None.
@@ -63,10 +63,10 @@ class CoordinationEventHandler:
         self.alerting = alerting_service
 
     async def handle_coordination_event(self, event: _Event) -> None:
-        """Count one event, and send an alert if necessary. Unknown event types are ignored.
+        """Update the metrics for one event, and alert on a failure, deadlock or network partition.
 
-        Exceptions from the collector or the alerting service propagate, so that the bus retries the
-        event.
+        Events of unknown types are ignored. Exceptions from the metrics collector or the alerting
+        service propagate, so that the bus retries the event.
         """
         event_type = event.get("type")
         if event_type == "COORDINATION_STARTED":

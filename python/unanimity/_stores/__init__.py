@@ -59,15 +59,16 @@ class PrepareRequest:
     The stores in `unanimity.stores` already make this check.
 
     If the coordination is traced, `metadata` contains its W3C trace headers (`traceparent`,
-    `tracestate`), for stores in other processes. A store in this process does not need them,
-    because it is called inside the coordination's span.
+    `tracestate`), for stores in other processes. A store in the service's own process can ignore
+    the headers, because the coordination's trace is already active when the store is called.
 
     Attributes:
         transaction_id: The coordination's id. The service later passes the same id to
             `commit_transaction` or `abort_transaction`.
         operations: The request's operations for this store, in their order.
         timeout_seconds: The time that remains for the store to vote.
-        fencing_tokens: The token of each locked resource, as described above.
+        fencing_tokens: The fencing token of each resource that the coordination has locked, by the
+            resource's name.
         metadata: The W3C trace headers. The `metadata` of your `CoordinationRequest` is not
             included.
 
@@ -152,7 +153,8 @@ class AbortResult:
 
     Attributes:
         store_name: The name of the store that responds.
-        status: "SUCCESS" or "FAILED". To have the abort retried, raise an exception instead.
+        status: "SUCCESS" or "FAILED". After "FAILED", an operator must resolve the transaction with
+            `unanimity resolve`. To have the abort retried, raise an exception instead.
         error_message: Why the store cannot roll back.
 
     Examples:
@@ -262,12 +264,15 @@ def _missing(method: _Method) -> _Method:
 
 
 class IStorageStore(ABC):
-    """The store interface. A custom store needs these methods, but need not inherit from it.
+    """The interface of a store. A custom store need not inherit from this class.
+
+    A store needs only the methods for the coordination types that you use it with. For example,
+    event sourcing needs only `apply_event`.
 
     For two-phase commit, a store has these responsibilities:
 
-    - `prepare_transaction` durably applies or stages all changes, so that the commit cannot fail
-      for any foreseeable reason, and then votes.
+    - `prepare_transaction` durably saves all changes without making them visible, so that the
+      commit cannot fail for any foreseeable reason. It then votes, by returning a `PrepareResult`.
     - `commit_transaction` makes the changes visible, and `abort_transaction` discards them. Both
       must be idempotent, and both can be called with an id that the store does not know.
     - `list_prepared_transactions` lists the prepared transactions, so that the service can commit
@@ -303,20 +308,21 @@ class IStorageStore(ABC):
 
     Set this to True to save one disk sync per transaction, provided that all services that use the
     store share one journal. If services with different journals use the store, leave it False, or
-    they will roll back each other's transactions. The exception is a store whose
-    `list_prepared_transactions` returns only the transactions of the calling service's journal.
+    they will roll back each other's transactions. True is safe with different journals only if the
+    store's `list_prepared_transactions` never shows a service the transactions of another journal.
 
     With True, the service calls `prepare_transaction` without waiting until the journal has the
     transaction on disk. After a crash, the store can therefore hold a prepared transaction that is
-    not in the journal. The next service finds it with `list_prepared_transactions`, and rolls it
-    back.
+    not in the journal. The next service that starts finds that transaction with
+    `list_prepared_transactions`, and rolls it back.
     """
 
     is_volatile: bool = False
     """Whether the store loses its data, even prepared changes, when the process exits.
 
-    Set this for in-memory stores used in tests. `unanimity.testing.check_store` then skips the
-    checks that require a restart, and says so in its report.
+    Set this to True in a custom store that keeps its data only in memory.
+    `unanimity.testing.check_store` then skips the checks that require a restart, and says so in its
+    report.
     """
 
     compensable_operations: Collection[str] = ()
@@ -368,8 +374,9 @@ class IStorageStore(ABC):
         A repeated call with the same transaction id and operation id should have no effect, and
         should return the first result.
 
-        Return "FAILED" or raise `Permanent` if the step had no effect. Any other exception means
-        that the outcome is unknown, and the operation is retried.
+        If the step has failed and had no effect, return an `OperationResult` with the status
+        "FAILED", or raise `Permanent`. Any other exception means that the outcome is unknown, and
+        the operation is retried.
 
         Args:
             request: The operation, its id, and the results of the earlier steps.
@@ -388,19 +395,24 @@ class IStorageStore(ABC):
 
     @_missing
     async def apply_event(self, event: Event) -> None:
-        """Apply one event. Implement this in a custom store that takes part in event sourcing.
+        """Update a custom store's data from one event, if you use that store for event sourcing.
 
-        Events arrive one at a time, in the order of their `global_position`.
+        The built-in stores do not implement this method, and raise `NotImplementedError`. The rules
+        below apply if you implement it in your own class.
 
-        If this method raises, the event is retried. If the last attempt fails too, the store is
+        Events arrive one at a time, in the order of `event.global_position`, which numbers all
+        events in the journal.
+
+        If this method raises, the event is retried. After eight failed attempts, the store is
         parked: it receives no further events until you call
         `service.redrive("projection:<store_name>")`. If the method raises `Permanent`, the store is
         parked immediately. If it raises `ConnectionError`, the event is retried indefinitely.
 
         An event can arrive again after a crash, and all events arrive again if you call
         `service.rebuild_projection`. To avoid applying an event twice, save `event.global_position`
-        together with each change, and skip the events that you have already applied. Alternatively,
-        make the changes idempotent.
+        atomically with each change, and skip any event whose position is not higher than the saved
+        one. Alternatively, write the method so that applying an event twice has the same effect as
+        applying it once.
         """
         raise self._not_implemented("apply_event")
 
@@ -411,11 +423,15 @@ class IStorageStore(ABC):
 
     @_missing
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Delete the store's bookkeeping for these transactions. Their ids may then be reused.
+        """Let a custom store delete its records of finished transactions, whose ids may be reused.
 
-        The service calls this just before it removes finished transactions from the journal. By
-        default, that happens 30 days after they have finished; see the setting
-        `retention.finished_days`.
+        If your class implements this method, the service calls it just before it removes finished
+        transactions from the journal. By default, transactions are removed 30 days after they have
+        finished; see the setting `retention.finished_days`.
+
+        The inherited method does nothing. `MemoryStore`, `FileStore`, `RedisStore` and the SQL
+        stores delete their records without it. `HttpStore` does not forward the call to the remote
+        store.
         """
         return None
 

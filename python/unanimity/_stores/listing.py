@@ -20,9 +20,9 @@ _OWN_FOLDER = ".unanimity"
 class IKeyListing(Protocol):
     """Optional methods that a key-value store needs for `CoordinationService.compare`.
 
-    `StagedStore` provides both methods, so its subclasses only need to implement `read_keys`. SQL
-    stores do not need these methods: you give `compare` a table and its key column instead, such as
-    "facts.id".
+    The methods are `list_keys` and `get`. `StagedStore` provides both, so in a subclass of it you
+    only need to add `read_keys`. SQL stores do not need these methods: you give `compare` a table
+    and its key column instead, such as "facts.id".
 
     Examples:
         >>> stock = MemoryStore("stock")

@@ -77,11 +77,12 @@ _STORES_WITH_METHOD["execute"] = "an SQL store, such as SqliteStore,"
 
 
 class Operations:
-    """A store's operations as typed methods. Subclass it for a custom store.
+    """The base class of the objects that `tx.on(store)` returns. Subclass it for a custom store.
 
-    Each method should call `add` with the operation's type and fields, and return the operation id.
-    Give your store a method `operations_for` that returns an instance of your subclass.
-    `tx.on(store)` then returns that instance.
+    Write one method for each type of operation that your store supports. The method should call
+    `self.add` with the operation's type and fields, and return the id that `add` returns. Give your
+    store a method `operations_for` that returns an instance of your subclass. `tx.on(store)` then
+    returns that instance.
 
     Examples:
         >>> from unanimity.stores import Operations

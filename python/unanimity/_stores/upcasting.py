@@ -33,9 +33,9 @@ def upcast(event_type: str, version: int) -> Callable[[_Upcaster], _Upcaster]:
     """Return a decorator that registers a function to convert old events as they are read.
 
     The function receives the `data` of an event whose schema version is `version`, and returns the
-    data for `version + 1`. An event that states no schema version has version 1. All readers then
-    see the latest version: `read_stream`, `subscribe_events`, the `apply_event` method of stores,
-    and `Aggregates`.
+    data for `version + 1`. An event without "schema_version" in its metadata has version 1. All
+    readers then see the latest version: `read_stream`, `subscribe_events`, the `apply_event` method
+    of stores, and `Aggregates`.
 
     When you append a new event, put its schema version in its metadata, as in
     `metadata={"schema_version": 2}`. `Aggregates` does that automatically. Register the same

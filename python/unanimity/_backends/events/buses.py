@@ -113,22 +113,25 @@ class NativeEventBus(AsyncResource, IEventBus):
         Args:
             event_type: The type of the events, or "*" for all types.
             handler: An async or sync function that takes an event.
-            group: Subscriptions with the same group share the events, even across processes: each
-                event is handled by one of them. Every bus except `InProcessEventBus` stores events,
-                and remembers how far each group has read. On such a bus, a new group starts at the
-                oldest stored event. (`JournalEventBus` and `PostgresEventBus` go back at most
-                100,000 events.) Without a group, a subscription receives only the events that are
-                published while it is active.
-            attempts: How often the handler is called for an event before the event is parked. If
-                you omit this argument, the limit is 5, and calls that fail because a server is
+            group: A name for a set of subscriptions that divide the events among themselves, so
+                that each event is handled by one of them. Without a group, a subscription receives
+                only the events that are published while it is active. On an `InProcessEventBus`, a
+                group exists only within that bus object, and a new group starts with the next
+                event. On the other buses, a group can span several processes, and continues where
+                it left off after a restart. A new group on those buses first receives the stored
+                events, starting with the oldest. `JournalEventBus` and `PostgresEventBus` give a
+                new group at most the last 100,000 stored events.
+            attempts: How many times the handler may fail for one event before the event is parked.
+                If you omit this argument, the limit is 5, and calls that fail because a server is
                 unreachable or overloaded do not count toward it. If you pass a number, every failed
                 call counts. If the handler raises `Permanent`, the event is parked immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: How long one call of the handler may take before it counts as failed.
             ordered: Whether later events wait if the handler fails because a server is unreachable
-                or overloaded. With True, events with the same "stream" value wait while the failed
-                event is retried. With False, they are delivered without waiting, and the failed
-                event is parked and later retried automatically.
+                or overloaded. With True, the failed event is retried, and later events that have
+                the same value under their "stream" key wait for it. With False, those later events
+                are delivered without waiting, and the failed event is parked and later retried
+                automatically. You cannot combine False with `attempts`.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -173,7 +176,11 @@ class NativeEventBus(AsyncResource, IEventBus):
         return [ParkedEvent.from_engine(*row) for row in rows]
 
     async def redrive(self, event_id: str, group: str) -> bool:
-        """Retry a parked event. Returns False if no such event is parked."""
+        """Retry an event that was parked (set aside) because its handler kept failing.
+
+        Pass the `event_id` and the `group` of an entry that `parked()` has returned. Returns False
+        if no such event is parked.
+        """
         checked_text(event_id, "event_id")
         checked_text(group, "group")
         return await call_engine(self._native().redrive, event_id, group)
@@ -186,8 +193,9 @@ class NativeEventBus(AsyncResource, IEventBus):
 class InProcessEventBus(NativeEventBus):
     """An event bus for the tasks of one process. Events are neither persisted nor deduplicated.
 
-    At most `queue_size` events can be waiting for each group of subscriptions; see `subscribe`. If
-    a group's queue is full, publishing raises an EventBusError that names the group.
+    Subscriptions that pass the same `group` to `subscribe` share a queue, which holds at most
+    `queue_size` unhandled events. If a group's queue is full, publishing raises an EventBusError
+    that names the group.
 
     Examples:
         >>> import asyncio
@@ -271,10 +279,11 @@ class NatsEventBus(NativeEventBus):
             files, give their paths in the URL's query parameters "credentials", "nkey", "tls_ca",
             "tls_cert" and "tls_key".
         stream: The name of the JetStream stream that stores the events.
-        partitions: The number of partitions that events are spread over. Events with the same
-            "stream" value go to the same partition. A group of subscriptions handles one event per
-            partition at a time, so this number limits its concurrency, however many processes it
-            has. You cannot change the number after the JetStream stream has been created.
+        partitions: The number of partitions that events are spread over. Events that have the same
+            value under their "stream" key go to the same partition. A group of subscriptions
+            handles one event per partition at a time, so this number limits its concurrency,
+            however many processes it has. You cannot change the number after the JetStream stream
+            has been created.
         replicas: In a NATS cluster, the number of servers that store the stream.
         publish_seconds: How long to wait for the server's acknowledgement before publishing fails.
         redelivery_seconds: How long a process may be unresponsive before its events are redelivered

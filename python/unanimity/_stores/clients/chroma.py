@@ -155,7 +155,11 @@ class ChromaStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ChromaOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return ChromaOperations(add)
 
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
@@ -213,8 +217,8 @@ class ChromaStore(PointStore):
     def check_many(self, values: dict[str, Any]) -> None:
         """Raise if the server would reject these records, individually or together.
 
-        The store calls this with all the values that a transaction puts, before it votes. If this
-        method rejects them, the transaction is aborted.
+        The store calls this while it prepares a transaction, with the values of all the
+        transaction's `put` operations. If this method rejects them, the transaction is aborted.
         """
         points = {key: self._checked_point(key, value) for key, value in values.items()}
         collection = self.collection
@@ -310,7 +314,7 @@ class ChromaStore(PointStore):
         return " ".join(str(error).split()) if is_quota else refusal_of_client(error)
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all records."""
+        """Yield the keys of all records. `prefix` is ignored."""
         offset, collection = 0, self._existing()
         while collection is not None and (
             keys := collection.get(limit=_RECORDS_PER_REQUEST, offset=offset, include=[])["ids"]

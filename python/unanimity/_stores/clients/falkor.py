@@ -61,8 +61,8 @@ class FalkorStore(StagedDuties):
     """A graph store backed by FalkorDB. Supports execute and check with Cypher statements.
 
     `execute` runs a statement at commit time. The statement refers to its `parameters` as `$name`.
-    `check` runs a read-only statement before the vote, and aborts the transaction if it returns no
-    rows (or, with `exists=False`, if it returns any).
+    `check` runs a read-only statement when the store prepares the transaction, and aborts the
+    transaction if it returns no rows (or, with `exists=False`, if it returns any).
 
     Two transactions whose operations have the same `key` cannot be prepared at the same time. To
     ensure that a checked condition still holds at commit time, give the same `key` to the check and
@@ -113,7 +113,11 @@ class FalkorStore(StagedDuties):
         return self._client.get().select_graph(self._name)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return GraphOperations(add)
 
     async def fetch(

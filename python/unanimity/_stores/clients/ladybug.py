@@ -41,8 +41,9 @@ class LadybugStore(StagedDuties):
     """A graph store backed by the embedded database Ladybug. Supports execute and check.
 
     `execute` runs a Cypher statement at commit time. The statement refers to its `parameters` as
-    `$name`. `check` runs a read-only statement on committed data before the vote, and aborts the
-    transaction if it returns no rows (or, with `exists=False`, if it returns any).
+    `$name`. `check` runs a read-only statement on committed data when the store prepares the
+    transaction, and aborts the transaction if it returns no rows (or, with `exists=False`, if it
+    returns any).
 
     Two transactions whose operations have the same `key` cannot be prepared at the same time. To
     ensure that a checked condition still holds at commit time, give the same `key` to the check and
@@ -91,7 +92,11 @@ class LadybugStore(StagedDuties):
         return self._shared.open(self)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return GraphOperations(add)
 
     async def fetch(

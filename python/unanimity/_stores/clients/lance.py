@@ -113,7 +113,11 @@ class LanceStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return VectorOperations(add)
 
     # ---- reads --------------------------------------------------------------------------------
@@ -132,7 +136,7 @@ class LanceStore(PointStore):
         return self._table.read(query, {})
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all rows."""
+        """Yield the keys of all rows. `prefix` is ignored."""
 
         def query(table: Any) -> Any:
             self._layout(table)

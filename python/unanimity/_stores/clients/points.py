@@ -37,7 +37,7 @@ class PointStore(StagedStore):
         self._delete_each([key])
 
     def check_value(self, key: str, value: Any) -> None:
-        """Raise if the vector or payload is invalid, or does not fit the collection or table."""
+        """Raise if the store would reject this value, as it does a vector of the wrong length."""
         self.check_many({key: value})
 
     def _collection_id(self) -> str | None:

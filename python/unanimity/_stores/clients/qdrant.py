@@ -74,9 +74,10 @@ class QdrantStore(PointStore):
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array, or
     a dict of named vectors.
 
-    A check operation compares the entire value. A collection with cosine distance normalizes its
-    vectors, so the stored vector can differ from the one that you wrote. In such a collection, do
-    not compare values. Check only whether a key exists, as in `check(key, exists=True)`.
+    `check(key, value)` aborts the transaction unless both the stored vector and the stored payload
+    match `value`. A collection with cosine distance normalizes its vectors, so the stored vector
+    can differ from the one that you wrote. In such a collection, do not compare values. Check only
+    whether a key exists, as in `check(key, exists=True)`.
 
     Args:
         client: The server's URL, a directory for Qdrant's local mode (one process at a time),
@@ -149,7 +150,11 @@ class QdrantStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return VectorOperations(add)
 
     def _ids_of(self, key: str) -> list[int | str]:
@@ -235,8 +240,8 @@ class QdrantStore(PointStore):
     def check_many(self, values: dict[str, Any]) -> None:
         """Raise if the server would reject these points, individually or together.
 
-        The store calls this with all the values that a transaction puts, before it votes. If this
-        method rejects them, the transaction is aborted.
+        The store calls this while it prepares a transaction, with the values of all the
+        transaction's `put` operations. If this method rejects them, the transaction is aborted.
         """
         collection = self._read_collection()
         largest = 0
@@ -298,7 +303,7 @@ class QdrantStore(PointStore):
         self._accepted_bytes = size
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all points."""
+        """Yield the keys of all points. `prefix` is ignored."""
         offset = None
         while True:
             with self._client_lock:

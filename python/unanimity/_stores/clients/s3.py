@@ -110,7 +110,11 @@ class S3Store(StagedStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ObjectOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return ObjectOperations(add)
 
     def read(self, key: str) -> Any:

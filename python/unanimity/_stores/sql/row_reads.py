@@ -38,8 +38,8 @@ class ReadsRows:
     ) -> list[dict[str, Any]]:
         """Like `fetch`, but converts values to Python types such as `datetime` and `Decimal`.
 
-        The conversion is based on the column type. A value that the Python type cannot represent
-        stays a str.
+        The conversion is based on the column type. A value that the Python type cannot represent,
+        such as PostgreSQL's date `infinity`, stays a str.
         """
         return await self._fetch(statement, parameters, typed_rows)
 

@@ -157,7 +157,11 @@ class StagedDuties(IStorageStore):
             self._delete_markers(ids)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Save the operations without applying them, lock their keys, and vote on the commit."""
+        """Save the operations without applying them, lock their keys, and vote on the commit.
+
+        The service calls this in the first phase of a two-phase commit. The returned vote is
+        "COMMIT" if the store promises that it can commit, or "ABORT" if it rejects the transaction.
+        """
         return await in_thread(self._prepare, request)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
@@ -173,7 +177,11 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._staging.prepared)
 
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Delete the store's bookkeeping for these transactions. Their ids may then be reused."""
+        """Delete the store's records of these finished transactions, whose ids may then be reused.
+
+        The service calls this just before it removes the transactions from its journal. Your data
+        is not affected.
+        """
         await in_thread(self._staging.forget, transaction_ids)
 
     async def _raise_token_floor(self, resource: str, token: int, keys: str) -> None:
@@ -191,19 +199,20 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._execute, request)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo an operation by executing the one in its `compensation` field.
+        """Undo a saga step by executing the operation in `request.operation["compensation"]`.
 
-        If the original operation was never executed, there is nothing to undo, and the call
-        succeeds.
+        If the step was never executed, there is nothing to undo, and the call succeeds.
         """
         return await in_thread(self._compensate, request)
 
     async def settle_held(self, transaction_id: str, outcome: str) -> None:
         """Retry or discard the changes that the store rejected after the decision to commit.
 
-        Such changes are kept until an operator calls `CoordinationService.resolve`, which calls
-        this method. Pass "commit" as `outcome` to try the write again, or "abort" to discard the
-        changes. Raises `InvalidRequest` if the store rejects a change again.
+        A server can reject a write even though the store has voted to commit it, for example
+        because a limit was lowered in the meantime. The store keeps such a change until an operator
+        calls `CoordinationService.resolve`, which calls this method. Pass "commit" as `outcome` to
+        try the write again, or "abort" to discard the changes. Raises `InvalidRequest` if the store
+        rejects a change again.
         """
         if await in_thread(self._staging.state, transaction_id) != "held":
             return

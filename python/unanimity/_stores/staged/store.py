@@ -37,8 +37,8 @@ class StagedStore(StagedDuties):
     - A PostgreSQL URL (`postgresql://...`). Processes on several machines can then share the store,
       and finish each other's transactions. They must all pass the same `name`.
     - None, if there is neither a disk nor a database. Implement `load_staging` and `save_staging`
-      in that case. The area is then a single string that is saved after every change, which is
-      suitable for one process at a time and a few thousand transactions a day.
+      in that case. The entire area is then saved as a single string after every change. Use this
+      only for one process at a time, and for up to a few thousand transactions a day.
 
     Examples:
         >>> from unanimity.staged import StagedStore
@@ -113,17 +113,24 @@ class StagedStore(StagedDuties):
     def check_value(self, key: str, value: Any) -> Any:
         """Raise ValueError if `write` would not accept this value.
 
-        The store calls this before it votes, so an invalid value aborts the transaction. `write`
-        runs only after the decision to commit, when the transaction can no longer be aborted. If
-        `write` raises ValueError or `Permanent`, the store keeps the change until an operator
-        retries or discards it with `unanimity resolve`.
+        Override this in a custom `StagedStore`, so that an invalid value aborts its transaction
+        before any store has committed. Otherwise only `write` can detect the value, and by then the
+        transaction can no longer be aborted. If `write` raises ValueError or `Permanent`, the store
+        keeps the change until an operator retries or discards it with `unanimity resolve`.
+
+        `S3Store` does not call this method, because it checks each value while it prepares the
+        upload.
         """
 
     def check_many(self, values: dict[str, Any]) -> Any:
         """Raise ValueError if `write_many` would reject these values, individually or together.
 
-        This is called once per transaction. By default, it calls `check_value` for each key.
-        Override it if your server can check all the values in one request.
+        A custom `StagedStore` calls this once while it prepares a transaction, with the values of
+        all the puts. By default, it calls `check_value` for each key. Override it if your server
+        can check all the values in one request.
+
+        `S3Store` does not call this method, because it checks each value while it prepares the
+        upload.
         """
         for key, value in values.items():
             try:
@@ -132,10 +139,11 @@ class StagedStore(StagedDuties):
                 raise ValueError(f"invalid value for {key}: {error}") from None
 
     def load_staging(self) -> Any:
-        """Return the text that was last passed to `save_staging`, or None if there is none.
+        """Load the prepared changes of a custom `StagedStore` that was created with `staging=None`.
 
-        Implement this only in a custom `StagedStore` that you create with `staging=None`, and that
-        must therefore save its prepared changes itself.
+        A store that has a path or a URL as `staging` does not use this method. If you pass
+        `staging=None`, implement it to return the string that `save_staging` last saved, or None if
+        nothing has been saved yet.
         """
         raise ConfigError(
             f"the store '{self.store_name}' has no staging area; pass a path as staging, or "
@@ -143,15 +151,20 @@ class StagedStore(StagedDuties):
         )
 
     def save_staging(self, text: str) -> Any:
-        """Save `text`, which encodes the entire staging area, in place of the previous text.
+        """Save the prepared changes of a custom `StagedStore` that was created with `staging=None`.
 
-        Implement this only in a custom `StagedStore` that you create with `staging=None`, and that
-        must therefore save its prepared changes itself. The write must be durable and atomic.
+        A store that has a path or a URL as `staging` does not use this method. If you pass
+        `staging=None`, implement it to save `text`, a string that encodes all of the store's
+        prepared changes. Replace the previously saved string, durably and atomically.
         """
         completed(self.load_staging())
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return the object that `tx.on(store)` gives you, which has a method per operation."""
+        """Return an object with a method for each type of operation that this store supports.
+
+        You do not call this yourself. Inside `async with service.transaction() as tx`, call
+        `tx.on(store)`, which calls this method and returns the object.
+        """
         return KeyValueOperations(add)
 
     async def get(self, key: str) -> Any:
@@ -159,7 +172,11 @@ class StagedStore(StagedDuties):
         return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the store's keys in batches, each of which is a list. This calls `read_keys`."""
+        """Yield lists of the store's keys.
+
+        The keys come from `read_keys(prefix)`. Some stores ignore `prefix`, so the lists can
+        include keys that do not start with it.
+        """
         return pages_of(self.read_keys(prefix))
 
     def _other_spellings(self, key: str) -> list[str]:

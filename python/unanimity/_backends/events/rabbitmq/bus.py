@@ -55,10 +55,10 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         url: "amqp://user:password@host:5672/vhost". Use "amqps://" for TLS, and separate several
             URLs with commas.
         exchange: The name of the topic exchange that events are published to.
-        partitions: The number of partitions that events are spread over. Events with the same
-            "stream" value go to the same partition. Processes that subscribe with the same `group`
-            divide the partitions among themselves. You cannot change the number after the exchange
-            has been created.
+        partitions: The number of partitions that events are spread over. Events that have the same
+            value under their "stream" key go to the same partition. Processes that subscribe with
+            the same `group` divide the partitions among themselves. You cannot change the number
+            after the exchange has been created.
         publish_seconds: How long to wait for the server's confirmation before publishing fails.
         retention_seconds: How long the server keeps events.
 
@@ -164,7 +164,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     ) -> Subscription:
         """Call `handler` for every event of one type, or of all types ("*").
 
-        The arguments are the same as for the other durable buses; see `NatsEventBus.subscribe`.
+        For the meaning of the arguments, see `NatsEventBus.subscribe`.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -228,7 +228,11 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         return parked
 
     async def redrive(self, event_id: str, group: str) -> bool:
-        """Retry a parked event. Returns False if no such event is parked."""
+        """Retry an event that was parked (set aside) because its handler kept failing.
+
+        Pass the `event_id` and the `group` of an entry that `parked()` has returned. Returns False
+        if no such event is parked.
+        """
         checked_text(event_id, "event_id")
         checked_text(group, "group")
         is_redriven: bool = await self._run(self._parked.redrive, event_id, group)
