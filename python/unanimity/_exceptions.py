@@ -62,6 +62,9 @@ ConfigProblem.__module__ = "unanimity._config"
 class UnanimityError(Exception):
     """The base class of all exceptions raised by this package.
 
+    `code` is a stable string that identifies the cause, and `retryable` says whether trying again
+    can help. `hint`, if it is not None, says what to do.
+
     Examples:
         >>> try:
         ...     CoordinationService({"stock": MemoryStore()}, journal="")
@@ -130,7 +133,7 @@ class JournalError(UnanimityError):
 
 
 class InvalidRequest(UnanimityError, ValueError):
-    """The request is invalid and was not run.
+    """A request, or another call to this package, was rejected as invalid and was not run.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -202,7 +205,7 @@ class ServiceElsewhere(UnanimityError, RuntimeError):
 
 
 class StoreError(UnanimityError):
-    """A direct call to a store failed.
+    """A call to a store outside a transaction, such as `fetch`, failed.
 
     Examples:
         >>> orders = SqliteStore("orders.db")
@@ -255,7 +258,7 @@ class LockError(UnanimityError):
 
 
 class LockTimeout(LockError):
-    """The request timed out waiting for a lock.
+    """A lock was not granted before the timeout expired.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -273,7 +276,7 @@ class LockTimeout(LockError):
 
 
 class DeadlockDetected(LockError):
-    """The request was part of a deadlock, and was rejected so that the others can proceed.
+    """Your request for a lock was rejected to break a deadlock with other lock holders.
 
     Release the locks that you hold, and try again.
 
@@ -323,7 +326,10 @@ class LockLost(LockError):
 
 
 class ConsensusError(UnanimityError):
-    """The cluster could not reach consensus.
+    """The base class of the errors of a Raft cluster or another consensus service.
+
+    It means that the nodes could not agree on a decision or a change, for example because they have
+    no leader (`NotLeader`) or too few of them are reachable (`NoQuorum`).
 
     Examples:
         >>> issubclass(NotLeader, ConsensusError), issubclass(NoQuorum, ConsensusError)
@@ -334,7 +340,9 @@ class ConsensusError(UnanimityError):
 
 
 class NotLeader(ConsensusError):
-    """This node is not the leader, and does not know which node is.
+    """The cluster node that you called is not the leader, and does not know which node is.
+
+    This happens while the nodes are electing a leader. Try again in a few seconds.
 
     Examples:
         >>> async def retire(node, node_id):
@@ -349,7 +357,10 @@ class NotLeader(ConsensusError):
 
 
 class NoQuorum(ConsensusError):
-    """A majority of the nodes is unreachable.
+    """A cluster node cannot record decisions, because it cannot reach a majority of the nodes.
+
+    Start the nodes that are down, or restore the network between them, and try again. A node that
+    is still catching up with the cluster also raises this error.
 
     Examples:
         >>> async def retire(node, node_id):
@@ -468,7 +479,10 @@ class TransactionFailed(TransactionError):
 
 
 class TransactionInDoubt(TransactionError):
-    """The outcome is not known yet. Call `wait_for` with the id instead of repeating the request.
+    """It is not known yet whether the transaction has committed or aborted.
+
+    To learn the outcome, call the service's `wait_for` method with the transaction's id, instead of
+    repeating the request.
 
     Examples:
         >>> async def store(service):
@@ -486,7 +500,9 @@ class TransactionInDoubt(TransactionError):
 class DraftOutdated(UnanimityError):
     """A draft was not applied, because data that it relies on has changed.
 
-    `keys` lists that data as (store, key) pairs.
+    A draft is a set of changes that is applied only after a person has approved it. `keys` lists
+    the data that has changed since the draft was created, as (store, key) pairs. No store was
+    changed. Create a new draft from the current data.
 
     Examples:
         >>> DraftOutdated().code
@@ -500,7 +516,8 @@ class DraftOutdated(UnanimityError):
 class RevertConflict(UnanimityError):
     """A change could not be reverted, because some of its data was changed again later.
 
-    `keys` lists that data as (store, key) pairs. No part of the change was reverted.
+    `keys` lists the data that was changed again, as (store, key) pairs. No part of the change was
+    reverted. Revert the later changes first, and then try again.
 
     Examples:
         >>> RevertConflict().code

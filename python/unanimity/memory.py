@@ -98,9 +98,9 @@ class Fact:
     relations: tuple[Relation, ...] = field(default=(), repr=False)
     derived_from: tuple[str, ...] = field(default=(), repr=False)
     is_stale: bool = field(default=False, repr=False)
-    """Whether a source has changed or was deleted since the fact was derived."""
+    """Whether a source in `derived_from` was changed or deleted after this fact was derived."""
     hops: int = field(default=0, repr=False)
-    """In a search with `hops`, the hop that added this fact, or 0 if it matched the query."""
+    """In `recall`: 0 for a direct match, 1 if the fact shares an entity with a match, etc."""
     similarity: float | None = field(default=None, repr=False, compare=False)
     """In a search with an embedding, the cosine similarity: from -1 to 1, and higher is better."""
 
@@ -112,7 +112,8 @@ class Fact:
 class Memory(AsyncResource):
     """A collection of facts (text, embedding and metadata), updated atomically across its stores.
 
-    Only `rows` is required. By default, the memory creates its own tables and its own service.
+    Only `rows` is required. By default, the memory creates the tables that it needs, and a
+    `CoordinationService` that runs its transactions.
 
     Args:
         rows: The `SqliteStore` or `PostgresStore` that holds one row per fact.
@@ -254,7 +255,8 @@ class Memory(AsyncResource):
             since: The time at which the fact became true, for the history. Defaults to now. If the
                 fact already has a version, this time must not be earlier than that version's
                 `since`.
-            entities: The names of the entities that the fact is about. Requires `graph`.
+            entities: The names of the entities that the fact is about. The memory must have been
+                created with `graph`.
             relations: The relations that the fact states, as (source, name, target) tuples such as
                 `("Ann", "works at", "Acme")`.
             derived_from: What the fact is based on: the ids of other facts, or the `source` of
@@ -441,8 +443,9 @@ class Memory(AsyncResource):
         With `tx`, the result includes the transaction's changes, and the fact stays locked until
         the transaction ends.
 
-        If `tx` belongs to a draft (a set of changes that awaits review), the fact is not locked. If
-        another caller then changes the fact, the draft can no longer be applied.
+        If `tx` is the transaction that a draft's `add` method passes to your function, the fact is
+        not locked. (A draft is a set of changes that awaits review.) If another caller then changes
+        the fact, applying the draft raises `DraftOutdated`.
         """
         check_id(id)
         if (joined := await self._editor.join(tx)) is not None:
@@ -530,7 +533,11 @@ class Memory(AsyncResource):
         where: Mapping[str, Any] | None = None,
         subject: str | None = None,
     ) -> list[Fact]:
-        """Return the facts that name an entity, in id order. See `recall` for the filters."""
+        """Return the facts that are about an entity, such as "Ann", in id order.
+
+        You link a fact to entities when you store it; see `entities` in `remember`. The memory must
+        have been created with `graph`. For `limit`, `where` and `subject`, see `recall`.
+        """
         entity, limit = checked_name("the entity", entity), checked_limit(limit)
         check_subject(subject)
         check_filters(filters := plain_metadata(where, "where"))
@@ -559,11 +566,13 @@ class Memory(AsyncResource):
         limit: int = 20,
         before: str | None = None,
     ) -> list[MemoryChange]:
-        """List the changes that can be passed to `revert`, newest first. Requires `history`.
+        """List the changes that can be passed to `revert`, newest first.
+
+        The memory must have been created with `history=True`.
 
         Args:
             id: List only the changes to this fact, or to the document with this source.
-            transaction: List only the change of the transaction with this id.
+            transaction: List only the change that was made by the transaction with this id.
             limit: The maximum number of changes.
             before: To get the next page, pass the id of the last change that you have received.
         """
@@ -620,8 +629,9 @@ class Memory(AsyncResource):
         changed since that time, in any process that uses this journal. You need this when you
         switch to a new embedding model, and fill a new table or collection while your application
         is running. Until you restart the application with the new model, it writes embeddings only
-        to the old table or collection. After the restart, repair again, and pass the time at which
-        you began to fill the new one.
+        to the old table or collection. After the restart, call
+        `compare(repair=True, changed_since=...)` with the time at which you began to fill the new
+        table or collection.
         """
         from ._memory.comparison import MemoryComparison
 
@@ -641,7 +651,7 @@ class Memory(AsyncResource):
         that change to finish, and also deletes the data that the change has written. Two kinds of
         data cannot be attributed to a subject: embeddings without a row, and LangGraph
         conversations without a subject. The call does not delete such data, but reports it in the
-        receipt's `left`.
+        list `left` of the returned `Erasure`.
         """
         name: Any = str(subject) if isinstance(subject, UUID) or type(subject) is int else subject
         check_subject(name)

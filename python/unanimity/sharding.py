@@ -21,9 +21,12 @@ __all__ = ["shard_of", "shards_of"]
 def shard_of(coordination_id: str, names: Iterable[str]) -> str:
     """Return the name of the shard that an id belongs to.
 
-    If you add or remove a name, some ids then belong to another shard, but their records stay in
-    the old shard's journal. Either let their coordinations finish before you change the names, or
-    look for them in the old journal too.
+    Use this to divide work among several journals or clusters, each of which is called a shard.
+    Given the same id and the same `names`, every process chooses the same shard.
+
+    If you add or remove a shard in `names`, some ids then belong to another shard, but their
+    records stay in the old shard's journal. Either let their coordinations finish before you change
+    the names, or look for them in the old journal too.
 
     Args:
         coordination_id: The id, or the part of it that determines the shard, such as a customer id.

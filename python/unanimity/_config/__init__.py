@@ -31,9 +31,10 @@ class ConfigSetting:
     """One setting, with its value and its source.
 
     `shown` is the value with secrets masked. `where` is "default", "mapping", "argument", the path
-    of the file, or the name of the environment variable. Some settings can be read from a separate
-    file, which you name in the setting `<key>_file`. For a value that was set in that way,
-    `through` is the path of that file.
+    of the YAML file, or the name of the environment variable that set the value.
+
+    A secret can be read from a separate file: for example, you can set `secret_file` instead of
+    `secret`. `through` is then the path of that separate file.
 
     Examples:
         >>> config = CoordinationConfig.from_mapping(
@@ -112,8 +113,9 @@ class ConfigSection:
 class CoordinationConfig(ConfigSection, Viewed):
     """A validated configuration, with attributes such as `consensus.election_timeout_ms`.
 
-    Sources are applied in this order, and later ones take precedence: defaults, the file or the
-    mapping, environment variables (such as `UNANIMITY_CONSENSUS_ELECTION_TIMEOUT_MS`), arguments.
+    Create one with `from_yaml` or `from_mapping`. A value in your YAML file or mapping overrides
+    the default. An environment variable, such as `UNANIMITY_CONSENSUS_ELECTION_TIMEOUT_MS`,
+    overrides the file or mapping. A value that you pass in `arguments` overrides all of these.
 
     Examples:
         >>> config = CoordinationConfig.from_mapping(
@@ -166,8 +168,8 @@ class CoordinationConfig(ConfigSection, Viewed):
     ) -> CoordinationConfig:
         """Read the configuration from a mapping with the same structure as a file.
 
-        The top-level key `coordination_service` is optional. For the other arguments, see
-        `from_yaml`.
+        You can nest the settings under a top-level key `coordination_service`, or put them directly
+        in the mapping. For the other arguments, see `from_yaml`.
         """
         return cls(_read(None, mapping, environment, arguments))
 

@@ -270,7 +270,8 @@ class ServiceReads:
             function: An async function that reads the stores. It may use its own database driver.
             *arguments: Passed to `function`.
             keys: Maps each store to the keys that `function` reads, or to None for the entire
-                store. By default, a change to any key of any store causes a retry.
+                store. `function` is called again if a transaction changes one of these keys while
+                it reads. If you omit `keys`, a change to any key of any store has that effect.
             timeout_seconds: How long to wait for conflicting commits.
 
         Raises:
@@ -302,7 +303,11 @@ class ServiceReads:
         the service, which must then all be SQL stores. In `async with service.snapshots() as at`,
         index `at` with a store's name to query that store's snapshot, as in
         `at["orders"].fetch(...)`. The block can keep reading for as long as it needs to, while
-        other transactions write. Raises `LockTimeout` under the same conditions as `read`.
+        other transactions write.
+
+        Entering the block waits for transactions that have committed in only some of the stores. If
+        one has still not committed in all of them after `timeout_seconds`, the block raises
+        `LockTimeout`.
 
         Examples:
             >>> orders, stock = SqliteStore("orders.db"), SqliteStore("stock.db")

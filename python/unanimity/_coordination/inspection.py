@@ -68,7 +68,17 @@ class ServiceInspection:
         since: datetime | None = None,
         limit: int = 100,
     ) -> History:
-        """List coordinations, most recent first."""
+        """List the transactions, sagas and other coordinations in the journal, newest first.
+
+        Args:
+            state: List only coordinations in this state, such as "aborted". To select several
+                states, pass a list.
+            coordination_type: List only coordinations of this type.
+            store: List only coordinations that involve the store with this name.
+            since: List only coordinations that started at this time or later. The datetime must
+                have a time zone.
+            limit: The maximum number of coordinations to return.
+        """
         from .._observe.history.records import CoordinationRecord, History, history_filter
 
         chosen = history_filter(state, coordination_type, store, since, limit)
@@ -93,7 +103,9 @@ class ServiceInspection:
         return None if row is None else CoordinationRecord.from_engine(row)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
-        """List the lock holders and the waiting requests, for one resource or for all.
+        """List who holds each lock, and who is waiting for it.
+
+        To list only one lock, pass its name, such as "stock/lamp", as `resource_id`.
 
         If other processes use the same lock manager, their locks are listed too. Raises
         `InvalidRequest` if no resource is given and a custom lock manager does not implement

@@ -701,9 +701,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def explain(self, request: CoordinationRequest) -> CoordinationPlan:
         """Describe how a request would be run and why, without calling any store.
 
-        Raises `InvalidRequest` if the request is invalid. If the plan gives a store the role "only
-        reads", that is an estimate, based on the text of the operations. When the request runs, the
-        store itself reports whether it has changed anything.
+        Raises `InvalidRequest` if the request is invalid. The returned plan gives each store a role
+        (see `StorePart`). The role "only reads" is an estimate, based on the text of the store's
+        operations. When the request runs, the store itself reports whether it has changed anything.
         """
         from .plan import CoordinationPlan
 
@@ -848,10 +848,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         because the lock server has stalled, any transaction that you start in the block raises
         `LockLost`.
 
-        If you start transactions or other coordinations inside the block, the next caller that
-        wants the lock waits until they have finished, even if this process dies. That caller does
-        not wait for workflow runs that you started in the block, or for changes that are delivered
-        in the background with "eventual" consistency.
+        A transaction or other coordination that you start inside the block may still be unfinished
+        when the block exits or this process dies. The next caller that wants the lock then waits
+        until that coordination has finished. However, the next caller does not wait for workflow
+        runs that you started in the block, or for changes that are delivered in the background with
+        "eventual" consistency.
 
         Entering the block can raise `LockTimeout`, `DeadlockDetected` or `LockError`.
 
@@ -923,7 +924,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return await self._call_coordinator(Coordinator.wait_for, coordination_id)
 
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
-        """Abort a coordination that is not decided yet. Returns whether it is aborted.
+        """Abort a coordination, unless the decision to commit it has already been made.
+
+        Returns True once the abort is recorded in the journal. Returns False if the coordination
+        cannot be aborted, for example because the id is unknown or the decision to commit has been
+        made. `docs/reference/guarantees.md` lists the other cases.
 
         Args:
             coordination_id: The id of the request.
@@ -964,8 +969,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Decide manually whether a stuck coordination commits or aborts.
 
         Use this only if the coordination cannot finish automatically. For each coordination,
-        `stuck` suggests what to do. If you have done the work of a parked step by hand, pass
-        "commit". If you have undone that work by hand, pass "abort".
+        `stuck` suggests what to do. For example, a step that has exhausted its retries is parked,
+        and waits for you. If you have done that step's work by hand, pass "commit" as `outcome`. If
+        you have undone its work by hand, pass "abort".
 
         If the coordination is stuck because a store has rejected the decision to commit or abort,
         fix the cause, and then pass "retry" as `outcome`. The service sends the decision to that

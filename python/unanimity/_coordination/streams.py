@@ -115,7 +115,10 @@ class EventStreams(ServiceInspection):
         return [upcasted(event) for event in events]
 
     async def save_snapshot(self, stream_id: str, version: int, state: Any) -> bool:
-        """Save a stream's state at a version as plain JSON, replacing any older snapshot.
+        """Save a snapshot of an event stream, replacing any older snapshot of that stream.
+
+        `state` is the value that you have computed from the stream's events up to `version`, such
+        as an account's balance. It is stored as plain JSON.
 
         Returns False and saves nothing if the stream has not reached that version, or if it already
         has a later snapshot.
@@ -127,7 +130,7 @@ class EventStreams(ServiceInspection):
         return await self._call_coordinator(Streams.save_snapshot, stream_id, at, state, taken_at)
 
     async def load_snapshot(self, stream_id: str) -> Snapshot | None:
-        """Return the snapshot of a stream, or None if there is none."""
+        """Return the snapshot that `save_snapshot` saved for a stream, or None if there is none."""
         checked_text(stream_id, "stream_id")
         row = await self._call_coordinator(Streams.load_snapshot, stream_id)
         if row is None:

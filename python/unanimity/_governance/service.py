@@ -27,12 +27,13 @@ class AuditedService(ServiceCore):
     """The locations of the ids in the stores, and the name of the subject column."""
 
     def name_keys(self, keys: Mapping[str, str], *, column: str = "subject") -> None:
-        """Set the default `keys` for `compare` and `erase`: where each store keeps its ids.
+        """Set the `keys` that `compare` and `erase` use when you call them without that argument.
 
-        `keys` maps store names to locations, such as
-        `{"rows": "facts.id", "files": "facts/{}.txt"}`; see `compare`. `erase` looks for a person's
-        rows in the first table in `keys`. `column` names the column of that table that identifies
-        the person.
+        `keys` says where each store keeps the ids of your data. For example,
+        `{"rows": "facts.id", "files": "facts/{}.txt"}` means that the store "rows" has the ids in
+        the column `id` of the table `facts`, and that the store "files" has them in its file names,
+        in place of `{}`. `erase` looks for a person's rows in the first table in `keys`. `column`
+        names the column of that table that identifies the person.
         """
         self._default_keys = (dict(keys), column)
 
@@ -96,14 +97,16 @@ class AuditedService(ServiceCore):
         finished coordinations that contain the subject or those ids.
 
         Returns a receipt that records how much was deleted and when that was verified, but contains
-        none of the data. A service without a SQL store needs no `keys`.
+        none of the data. If the service has no SQL store, omit `keys`. The call then has no table
+        in which to look up the person's ids, and searches the journal for `subject` itself.
 
         If a table, a key or a record may still hold the person's data, the receipt lists it in
-        `locations`, under a name such as "store/rows/address" or "journal/order-7". The receipts of
-        later calls list it too. Read the data at each such location, decide whether it belongs to
-        the person, and call `erase` again. If a location holds none of the person's data, pass its
-        name in `checked`. If it is a journal record, an event or a draft that belongs to the
-        person, pass its name in `confirmed`, and `erase` removes it.
+        `locations`, under a name such as "store/rows/address" or "journal/order-7". Later calls of
+        `erase` list the location again until you have dealt with it. Read the data at each such
+        location, decide whether it belongs to the person, and call `erase` again. If a location
+        holds none of the person's data, pass its name in `checked`. If it is a journal record, an
+        event or a draft that belongs to the person, pass its name in `confirmed`, and `erase`
+        removes it.
         """
         from .erasure.eraser import erase
 

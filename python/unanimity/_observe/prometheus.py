@@ -151,7 +151,10 @@ class PrometheusMetrics(IMetricsCollector):
     def record_histogram(
         self, name: str, value: float, labels: Mapping[str, str] | None = None
     ) -> None:
-        """Record one observation (durations in seconds). See `increment_counter` for errors."""
+        """Add one value to a histogram. If the value is a duration, give it in seconds.
+
+        Raises the same errors as `increment_counter`.
+        """
         amount = number(name, value)
         if not math.isfinite(amount):
             raise ValueError(f"{name}: an observation must be a finite number, got {value!r}")
@@ -243,7 +246,9 @@ class PrometheusMetrics(IMetricsCollector):
     # ---- output -----------------------------------------------------------------------------
 
     def watch(self, service: Measured) -> None:
-        """Include a service's metrics, even if the service was created with another collector.
+        """Add a service's metrics to the output of `render` and `serve`.
+
+        This works even if the service was created with a different `metrics_collector`.
 
         To include the metrics of a cluster node that no service uses, pass its
         `RaftConsensusService`.

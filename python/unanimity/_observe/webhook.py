@@ -40,8 +40,10 @@ class WebhookAlerting(IAlertingService):
 
     Args:
         url: The http or https URL to post to.
-        secret: The secret that signs each request, in the `X-Unanimity-Signature` header.
-        secret_file: The path of a file that contains the secret. It can be replaced at any time.
+        secret: If you pass a secret, each request is signed with it, and has the signature in its
+            `X-Unanimity-Signature` header. `docs/operate/alerting.md` shows how to verify it.
+        secret_file: The path of a file that contains the secret. You can replace the file while
+            your program is running.
         token: A bearer token for the `Authorization` header.
         headers: Additional request headers.
         timeout_seconds: The timeout of each attempt.
@@ -49,8 +51,9 @@ class WebhookAlerting(IAlertingService):
         retry_base_seconds: The first back-off delay, which doubles with each attempt.
         retry_max_seconds: The maximum back-off delay.
         queue_size: The maximum number of queued alerts. Further alerts are dropped.
-        payload: A function that converts an alert's dict to a custom body, such as `lambda alert:
-            {"text": alert["message"]}` for a chat service.
+        payload: A function that converts an alert's dict to a custom body, such as
+            `lambda alert: {"text": alert["message"]}` for a chat service. The dict has the keys
+            "id", "severity", "title", "message", "details", "sent_at", "host" and "pid".
 
     Examples:
         >>> alerting = WebhookAlerting("http://localhost:9000/alerts", secret="a long secret")

@@ -148,7 +148,9 @@ class ICoordinationService(ABC):
 
     @abstractmethod
     async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
-        """Abort a coordination that is not decided yet. Returns whether it is aborted.
+        """Abort a coordination, unless the decision to commit it has already been made.
+
+        Returns True if the coordination is aborted, and False otherwise.
 
         Args:
             coordination_id: The id of the coordination's request.
@@ -194,7 +196,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         node_id: If the configuration describes a cluster, the name of the cluster node that this
             process runs. The name also appears in alerts.
         workflows: The workflows that this service executes. If this service only starts workflows,
-            and other services execute them, pass an empty list.
+            and other services execute them, pass an empty list. If you omit this argument, methods
+            such as `start_workflow` and `send` raise `InvalidUse`.
 
     Examples:
         >>> stock, search = MemoryStore("stock"), MemoryStore("search")
@@ -335,8 +338,9 @@ class CoordinationService(AuditedService, ICoordinationService):
         `timeouts={"prepare_phase_timeout_seconds": 5}`, or a constructor argument, such as
         `lock_manager=` or `workflows=`.
 
-        If the configuration describes components, such as a lock manager or an event bus, the
-        service creates, starts and closes them.
+        If the configuration has settings for a component, such as a lock manager or an event bus,
+        you need not create that component yourself. The service creates it, starts it and closes
+        it.
 
         Args:
             config: The path of the YAML file, or the configuration itself.
@@ -436,7 +440,8 @@ class CoordinationService(AuditedService, ICoordinationService):
             labels: Only runs that have all of these labels.
             since: Only runs that were started at this time or later.
             until: Only runs that were started before this time.
-            reason: The reason for the cancellation, which is passed to each run.
+            reason: Why you are cancelling the runs. This text appears in the `WorkflowCancelled`
+                error that a cancelled run's `result()` raises.
             dry_run: If True, the call counts the runs that it would cancel, and changes nothing.
             progress: A function that receives the `BulkResult` so far. It is called once the
                 matching runs have been counted, before any is changed, and again after every 200
@@ -493,8 +498,9 @@ class CoordinationService(AuditedService, ICoordinationService):
         skipped.
 
         By default, only failed runs are selected. To rerun cancelled runs, pass
-        `state="cancelled"`. That state includes runs that were aborted, and runs that a newer run
-        has replaced because their workflow has `replace=True`.
+        `state="cancelled"`. This also selects runs that were aborted, for example with
+        `abort_coordination`, and runs that a newer run has replaced because their workflow has
+        `replace=True`.
         """
         from .._workflows.client.bulk_actions import Selection, rerun_all
         from .._workflows.client.reruns import Answers
@@ -564,7 +570,9 @@ class CoordinationService(AuditedService, ICoordinationService):
     def draft(self, title: str) -> ServiceDraft:
         """Begin a draft, which collects changes so that a person can review them first.
 
-        Inside a workflow, use `durable.Draft` instead of this method.
+        Call the returned draft's `add` method to record changes, and then its `propose` method to
+        submit them for review. The changes are applied only if a reviewer approves them. Inside a
+        workflow, use `durable.Draft` instead of this method.
         """
         from .._governance.drafts.draft import ServiceDraft
 
@@ -579,8 +587,9 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> list[Proposal]:
         """List drafts, newest first. By default, only those that await a decision are listed.
 
-        To list only the drafts for one group of reviewers, pass the same `reviewers` name that was
-        passed to the drafts' `propose` method. To list drafts in any state, pass `state=None`.
+        A draft is a set of changes that you submit to a named group of reviewers, as in
+        `draft.propose("editors")`. To list only the drafts for one group, pass its name as
+        `reviewers`. To list drafts in any state, pass `state=None`.
         """
         from .._governance.drafts.proposal import Proposal, find_drafts
         from .._views.viewed import ViewedList
@@ -607,7 +616,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         restored before other blocks or transactions can use them.
 
         Other readers can see the block's changes before the block ends. Open and close the
-        library's clients inside the block. The journal must be a file.
+        library's clients inside the block. This method works only if the service's journal is a
+        file, and not in memory, in PostgreSQL or in a cluster.
 
         A restore also undoes whatever other code has written to the parts. Therefore write to the
         parts only in protected blocks and transactions, and finish all writes before the block
@@ -622,7 +632,8 @@ class CoordinationService(AuditedService, ICoordinationService):
             name: The name of the block. Blocks with the same name run one at a time.
             *parts: The data that the block may change, from the `part` method of each store.
             timeout_seconds: How long to wait before entering the block, if another block has the
-                same name, or if another block or a transaction is using the parts.
+                same name, or if another block or a transaction is using the parts. After this time,
+                entering the block raises `LockTimeout`.
 
         Examples:
             >>> from pathlib import Path
@@ -638,7 +649,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Return the data that was overwritten when a failed `protect` block was undone.
 
         When a block fails, the service restores its data in a transaction whose id starts with
-        "unanimity.restore-". Pass that id, which you find in the log messages and in `history`.
+        "unanimity.restore-". Pass that transaction's id as `coordination_id`. To find the id, look
+        in your application's log, or call `history()`.
 
         The result is a list of operations, each of which writes back an item that the restore has
         overwritten or deleted. To apply one, call `tx.add(**operation)` in a transaction.
@@ -677,9 +689,13 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def ready(self) -> bool:
         """Return whether the service can do its work, for the application's readiness probe.
 
-        The result is False while the service is starting or closing, or while its journal or a
-        store is unavailable. The reason is logged. The HTTP endpoint `/ready` makes the same check.
-        If the service has not been started yet, this call starts it.
+        The result is False while the service is starting or closing, cannot write to its journal,
+        or cannot reach a majority of its cluster. It is also False until the service has reached
+        each of its stores once. If a store becomes unavailable after that, the result stays True.
+        The reason for a False result is logged.
+
+        If the service has not been started yet, this call starts it. If you set `control.listen` in
+        the configuration, the service also offers this check over HTTP, at the path `/ready`.
         """
         from .._operate.control.readiness import Readiness
 
@@ -702,8 +718,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the full journal record of a coordination, or None if it is unknown.
 
-        If you display the record of a workflow run, the output also shows the run's first steps. To
-        get the steps as objects, call `get_workflow(id).describe()`.
+        If you display the record of a workflow run, the output also shows the run's steps, up to
+        the first 100. To get the steps as objects, call `get_workflow(id).describe()`.
         """
         record = await self._describe(coordination_id)
         if record is None:

@@ -16,8 +16,8 @@ _Result = TypeVar("_Result")
 class Inspector(Blocking, async_class=_Inspector):
     """Reads the state of a deployment. Synchronous version of `unanimity.Inspector`.
 
-    Unlike the other synchronous classes, it also works in a notebook, whose cells run in an event
-    loop.
+    You can use this class in a notebook. The other classes in `unanimity.sync` raise `InvalidUse`
+    there, because their calls would block the event loop in which the cells run.
 
     Examples:
         >>> from unanimity.sync import CoordinationService, Inspector

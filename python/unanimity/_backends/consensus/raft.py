@@ -86,15 +86,17 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         heartbeat_interval_ms: How often the leader sends heartbeats. Must be at most half of the
             election timeout.
         data_dir: The directory for the log. Defaults to a subdirectory of "unanimity-raft" in the
-            working directory. With "memory:", a node loses its votes and its journal on restart, so
-            use that only in tests.
+            working directory. If you pass "memory:", the node keeps its log in memory, and a
+            restart loses its journal and its record of how it voted in elections. Use "memory:"
+            only in tests.
         tls: The paths of three PEM files, under the keys "certificate", "key" and "authority". The
             certificate's subject alternative names must include the node's id, or its host if the
             id is "host:port".
         secret: A shared secret of at least 16 bytes, the same on every node. It does not encrypt
             the traffic.
         secret_file: The path of a file that contains the secret.
-        log_compaction_threshold: The number of log entries after which the node takes a snapshot.
+        log_compaction_threshold: The number of log entries after which the node saves a snapshot of
+            its state, so that it can delete old entries.
         cluster: The cluster's name. Nodes and data from a cluster with a different name are
             rejected, so clusters that share a network need different names.
         listen: The "host:port" to listen on, if it differs from the address that other nodes
@@ -196,9 +198,10 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def close(self) -> None:
         """Stop the node, and close the log. Idempotent.
 
-        If you have closed a service that uses this node, one of its steps may still be running. In
-        that case, the node stops only when the step has finished. If it stopped earlier, another
-        node would take over, and run the same step at the same time.
+        A service that uses this node may still be running a step of a saga or a workflow after you
+        have closed that service. In that case, the node stops only when the step has finished.
+        Otherwise, a service on another node would take over, and run the same step at the same
+        time.
         """
         if self._closed:
             return
@@ -296,7 +299,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def current_term(self) -> int:
-        """This node's current term, or 0 before it has started."""
+        """The number of the latest election (Raft term) that this node knows; 0 before startup."""
         return self._native.facts()[0]
 
     @property
@@ -306,12 +309,12 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def commit_index(self) -> int:
-        """The highest log index that this node knows to be committed."""
+        """The position of the last log entry that this node knows to be committed by a majority."""
         return self._native.facts()[2]
 
     @property
     def last_applied(self) -> int:
-        """The highest log index that this node has applied."""
+        """The position of the last log entry that this node has applied to its own state."""
         return self._native.facts()[3]
 
     @property

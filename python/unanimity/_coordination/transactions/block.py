@@ -195,8 +195,8 @@ class Transaction:
 
         Args:
             store: The store that has the key.
-            key: The key to lock. For a SQL store, choose a name for the row, and pass the same
-                `key=` to each statement that changes it.
+            key: The key to lock. For a SQL store, choose any name for the row, such as "order-7",
+                and pass that name as `key=` to each statement that changes the row.
             shared: Whether other transactions may hold a shared lock on the key at the same time.
             timeout_seconds: How long to wait for the lock.
 

@@ -38,10 +38,12 @@ class Comparison(Printed):
     """The result of `CoordinationService.compare`.
 
     `keys` is the number of ids in each store, and `counts` is the number of differences in each
-    store, by kind. `differences` lists the first differences found. `still_open` lists the
-    coordinations that had not finished when the call stopped waiting for them. `under_way` is the
-    number of ids that could not be compared, either because one of those coordinations changes
-    them, or because they kept changing.
+    store, by kind ("missing", "orphaned" or "different"). `differences` lists the individual
+    differences, up to the `limit` that you passed to `compare`.
+
+    `compare` waits up to `patience` seconds for running coordinations to finish. `still_open` lists
+    those that had not finished by then. `under_way` is the number of ids that could not be
+    compared, either because one of those coordinations changes them, or because they kept changing.
 
     Examples:
         >>> rows, cache = MemoryStore("rows"), MemoryStore("cache")

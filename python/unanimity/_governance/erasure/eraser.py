@@ -72,7 +72,10 @@ _PARKED_EVENTS_DEFAULT = 1000
 
 @dataclass(frozen=True)
 class StoreErasure:
-    """The number of ids that one store deleted, and when a read verified that none remained.
+    """The part of an `Erasure` receipt that describes one store.
+
+    `deleted` is the number of ids whose data was deleted from the store. `verified_at` is the time
+    at which `erase` read the store again, and confirmed that this data was gone.
 
     Examples:
         >>> from datetime import datetime, timezone

@@ -49,7 +49,10 @@ class LatencyRow:
 
 
 class Latency(Sequence[LatencyRow], Printed, Framed):
-    """A read-only list of latencies by type and final state, most frequent first.
+    """A read-only list of `LatencyRow` objects, which say how long coordinations took.
+
+    There is one row for each combination of coordination type and final state. The row that covers
+    the most coordinations comes first.
 
     Examples:
         >>> service = memory_service(["stock"])

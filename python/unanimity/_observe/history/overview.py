@@ -28,8 +28,9 @@ _Shown = TypeVar("_Shown", bound=Viewed)
 class Overview(Printed):
     """A summary of the coordinations in the journal.
 
-    It has the number of coordinations in each state, those that are running in this process, and
-    the most recent ones.
+    `states` maps each state to the number of coordinations in it. `active` lists the ids of the
+    coordinations that are running in this process, and `latest` lists the most recent coordinations
+    of all processes.
 
     Examples:
         >>> service = memory_service(["stock"])

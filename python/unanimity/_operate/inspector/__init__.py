@@ -111,11 +111,16 @@ class Inspector(ServiceInspection):
         return [record.coordination_id for record in records]
 
     async def stuck(self, *, after_seconds: float = AFTER_SECONDS) -> StuckWork:
-        """List stuck work with its cause and the suggested action, like `unanimity stuck`."""
+        """List stuck work with its cause and the suggested action, like `unanimity stuck`.
+
+        A coordination counts as stuck if it has made no progress for `after_seconds`.
+        """
         return StuckWork((await self._read(lambda it: it.open_work(after_seconds))).stuck)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
-        """List the lock holders and the waiting requests, for one resource or for all.
+        """List who holds each lock, and who is waiting for it.
+
+        To list only one lock, pass its name, such as "stock/lamp", as `resource_id`.
 
         If the list may be incomplete, the `note` attribute of the returned table says why.
         """
@@ -128,8 +133,8 @@ class Inspector(ServiceInspection):
     async def locks_graph(self) -> WaitGraph:
         """Return a graph that shows which lock requesters are waiting for which lock holders.
 
-        If the inspector cannot read all locks and waiting requests, the graph could hide a
-        deadlock, so the call raises a `LockError` that gives the reason instead.
+        If the inspector cannot read all locks and waiting requests, the call raises `LockError`
+        with the reason. It does not return an incomplete graph, which could hide a deadlock.
         """
         return (await self._read(read_locks)).graph()
 
@@ -145,7 +150,10 @@ class Inspector(ServiceInspection):
         labels: Mapping[str, str] | None = None,
         limit: int = 100,
     ) -> RunList:
-        """List workflow runs, newest first. The filters are those of `list_workflows`."""
+        """List at most `limit` workflow runs, newest first.
+
+        `workflow`, `state` and `labels` filter the runs as in `CoordinationService.list_workflows`.
+        """
         chosen = run_filter(workflow, state, labels)
         checked_count(limit, "limit")
         return await self._read(lambda it: it.runs(chosen, limit))
