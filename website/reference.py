@@ -133,7 +133,7 @@ PAGES = (
     Page(
         "operate",
         "Configuration, clusters, metrics and alerts",
-        "What a service needs in production.",
+        "These classes configure a service, run a Raft node, and send metrics and alerts.",
         _names(
             "unanimity",
             "CoordinationConfig ConfigSetting ConfigProblem RaftConsensusService ClusterStatus "
