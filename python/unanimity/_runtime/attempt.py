@@ -51,6 +51,8 @@ ABANDONED_MAX = 32
 
 # The engine reads this variable from the context of each request.
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
+THREAD_ORIGIN: ContextVar[object] = ContextVar("unanimity_thread_origin", default=None)
+"""The run for which this thread is working, or a weak reference to the attempt."""
 CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)
 """The span of the current call of a store, if it is traced."""
 HOLDS_UP_PROJECTION: ContextVar[Callable[[], list[ProjectionCall]] | None] = ContextVar(
@@ -59,6 +61,12 @@ HOLDS_UP_PROJECTION: ContextVar[Callable[[], list[ProjectionCall]] | None] = Con
 """Returns the calls of `apply_event` that may be waiting for the current task."""
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
 _notes: ContextVar[tuple[_Note, ...]] = ContextVar("unanimity_thread_notes", default=())
+
+
+def calling_attempt() -> Attempt | None:
+    """Return the attempt for which this task or thread is working."""
+    origin = THREAD_ORIGIN.get()
+    return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
 
 
 class ProjectionCall:

@@ -1216,3 +1216,32 @@ async def test_a_restore_rewinds_the_checkpoints_of_its_block():
     async with opened(workflows=[job]) as service:
         await (await service.start_workflow(job)).result(timeout=30)
     assert seen == [None, "before", "inner"]
+
+
+@pytest.mark.parametrize("in_pool", [False, True])
+def test_a_restore_rewinds_the_checkpoint_of_a_block_in_a_thread_of_its_step(in_pool):
+    def index(checkpoint):
+        with suppress(Failure), service.protect("index", files("a")):
+            durable.heartbeat(checkpoint)
+            if checkpoint == "undone":
+                raise Failure
+
+    @sync.durable.step(backoff=durable.Backoff(first_seconds=0.01))
+    def ingest() -> str:
+        if durable.info().attempt > 1:
+            return durable.info().checkpoint
+        for checkpoint in ("kept", "undone"):
+            if in_pool:
+                with ThreadPoolExecutor(1) as pool:
+                    pool.submit(index, checkpoint).result()
+            else:
+                (thread := Thread(target=index, args=[checkpoint])).start()
+                thread.join()
+        raise ConnectionError
+
+    @sync.durable.workflow
+    def job() -> str:
+        return ingest()
+
+    with sync.CoordinationService({"files": FileStore("files")}, workflows=[job]) as service:
+        assert service.start_workflow(job).result(timeout=30) == "kept"

@@ -17,7 +17,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from ..._runtime.attempt import CURRENT
+from ..._runtime.attempt import calling_attempt
 from ..._runtime.loop_thread import waiting_thread
 from ..._runtime.thread_hooks import watch_starts
 from .activity import Threads, awaiting_futures, calling_thread, is_idle
@@ -59,7 +59,7 @@ class Member:
         self.fingerprints: dict[str, str | None] = {}
         """That digest at the start of each of its runs."""
         self._thread = threading.get_ident()
-        self._attempt = CURRENT.get()
+        self._attempt = calling_attempt()
         self._checkpoint: Callable[[], None] | None = None
 
     def __enter__(self) -> None:

@@ -50,7 +50,8 @@ from ..replay.code_fingerprints import fingerprint
 from ..replay.context_variables import IS_DYNAMIC_TOOL, unrecorded
 from ..replay.recorded_values import Shape
 from ..replay.run_state import Run, run_here
-from ..replay.thread_guard import calling_attempt, check_thread, watch_threads
+from ..._runtime.attempt import calling_attempt
+from ..replay.thread_guard import check_thread, watch_threads
 from . import retry_policy
 from .queues import Queue, check_queue_use, digest_of_key
 from .retry_policy import Backoff

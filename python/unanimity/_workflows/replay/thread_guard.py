@@ -15,7 +15,7 @@ from threading import Thread, local
 from typing import Any
 from weakref import ref
 
-from ..._runtime.attempt import CURRENT, Attempt
+from ..._runtime.attempt import CURRENT, THREAD_ORIGIN, calling_attempt
 from .context_variables import (
     CURRENT_TASK,
     IS_UNRECORDED,
@@ -26,18 +26,10 @@ from .context_variables import (
 from .run_state import Run, run_here
 
 _PATCH = "unanimity.no steps in threads"
-# The run or the attempt for which this thread is working.
-_ORIGIN: ContextVar[Run | ref[Attempt] | None] = ContextVar("unanimity_thread_origin", default=None)
 # Whether it is working for a step that was called as an ordinary function.
 _IS_PLAIN = ContextVar("unanimity_thread_is_plain", default=False)
-keep_from_steps(_ORIGIN, _IS_PLAIN)
+keep_from_steps(THREAD_ORIGIN, _IS_PLAIN)
 _this_thread = local()
-
-
-def calling_attempt() -> Attempt | None:
-    """Return the attempt for which this task or thread is working."""
-    origin = _ORIGIN.get()
-    return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
 
 
 def calling_task() -> RunningTask | None:
@@ -54,7 +46,7 @@ def is_unrecorded() -> bool:
 
 def check_thread(step: str) -> None:
     """Park the run and raise `InvalidUse` if this thread is working for a workflow function."""
-    if isinstance(run := _ORIGIN.get(), Run):
+    if isinstance(run := THREAD_ORIGIN.get(), Run):
         run.reject(
             f"{step}() was called in a thread that the workflow {run.workflow.name}() uses, where "
             "it cannot be recorded; run steps concurrently with durable.map(), or move the "
@@ -95,9 +87,9 @@ def _caller() -> Callable[..., Any] | None:
     return None if origin is None and not is_plain else partial(_call_for, origin, is_plain)
 
 
-def _origin() -> Run | ref[Attempt] | None:
+def _origin() -> object:
     if (run := run_here()) is None:
-        return _ORIGIN.get() if (attempt := CURRENT.get()) is None else ref(attempt)
+        return THREAD_ORIGIN.get() if (attempt := CURRENT.get()) is None else ref(attempt)
     # Earlier releases allowed such steps. A library may start its thread during a replay only, so
     # that must not decide the patch.
     is_checked = _PATCH in run.patches if run.is_replaying else run.patched(_PATCH)
@@ -105,16 +97,16 @@ def _origin() -> Run | ref[Attempt] | None:
 
 
 def _call_for(
-    origin: Run | ref[Attempt] | None,
+    origin: object,
     is_plain: bool,
     function: Callable[..., Any],
     /,
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    token, plain_token = _ORIGIN.set(origin), _IS_PLAIN.set(is_plain)
+    token, plain_token = THREAD_ORIGIN.set(origin), _IS_PLAIN.set(is_plain)
     try:
         return function(*args, **kwargs)
     finally:
-        _ORIGIN.reset(token)
+        THREAD_ORIGIN.reset(token)
         _IS_PLAIN.reset(plain_token)
