@@ -890,6 +890,43 @@ async def test_a_run_does_not_wait_for_the_saga_whose_step_has_started_it(kind):
 @pytest.mark.parametrize(
     "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
 )
+@pytest.mark.parametrize("in_run", [False, True])
+def test_a_pool_thread_of_a_step_does_not_wait_for_its_saga(kind, in_run):
+    @sync.durable.step
+    def index() -> bool:
+        with suppress(LockTimeout), service.protect("index", files("a"), timeout_seconds=0):
+            return True
+        return False
+
+    @sync.durable.workflow
+    def job() -> bool:
+        return index()
+
+    def work():
+        return service.start_workflow(job).result(timeout=30) if in_run else index()
+
+    class Library:
+        def execute_operation(self, request):
+            with ThreadPoolExecutor(1) as pool:
+                entered.append(pool.submit(work).result())
+            return OperationResult("library", "SUCCESS")
+
+        def compensate_operation(self, request):
+            pass
+
+    entered, stores = [], {"files": FileStore("files"), "library": Library()}
+    with sync.CoordinationService(stores, workflows=[job]) as service:
+        for id in ("first block", "later block"):
+            undo = {"type": "delete", "key": "a/1"}
+            steps = [{**put("a/1", it), "compensation": undo} for it in stores]
+            request = CoordinationRequest(id, kind, [*stores], steps, 100)
+            assert service.coordinate_transaction(request).success
+    assert entered == [True, True]
+
+
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
+)
 @pytest.mark.parametrize("names", ["aaa", "abc"])
 async def test_sagas_that_write_a_part_take_turns_in_their_blocks_on_it(kind, names):
     async def block():

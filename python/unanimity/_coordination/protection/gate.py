@@ -31,7 +31,7 @@ from ..._exceptions import (
     StoreError,
     UnanimityError,
 )
-from ..._runtime.attempt import CURRENT, Attempt
+from ..._runtime.attempt import CURRENT, Attempt, calling_attempt
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_later
 from ..._stores.names import _unwrapped
@@ -301,7 +301,7 @@ class Turn:
         """Runs and the steps of a choreography lack the context of their request."""
         names: set[str] = set()
         starters = map(self._gate.requesters.get, await self._calling_runs())
-        reached = [CURRENT.get(), *(it for it in starters if it is not None and not it.is_over)]
+        reached = [_calling_step(), *(it for it in starters if it is not None and not it.is_over)]
         while reached:
             if (attempt := reached.pop()) is not None:
                 reached.append(attempt.parent)
@@ -402,7 +402,7 @@ class Gate:
         """Return the passage of a request that no block concerns. Others need `coordinate`."""
         if not self._stores or not isinstance(id, str) or id.startswith(RESTORE_PREFIX):
             return _FREE
-        if self.calls_python and (attempt := CURRENT.get()) is not None and attempt.group:
+        if self.calls_python and (attempt := _calling_step()) is not None and attempt.group:
             self.requesters[id] = attempt
         if self._is_used and is_in_block():
             return None
@@ -657,7 +657,7 @@ class Gate:
 
     async def before_run(self, id: str) -> None:
         """Add a new run to the enclosing blocks. Raises if a restore has undone it in part."""
-        if (attempt := CURRENT.get()) is not None and attempt.group:
+        if (attempt := _calling_step()) is not None and attempt.group:
             self.requesters[id] = attempt
         if not self.is_used():
             return
@@ -753,9 +753,15 @@ async def _fingerprint(block: Member, service: ServiceCore) -> str | None:
     return None if block.fingerprint is None else await block.fingerprint(service)
 
 
+def _calling_step() -> Attempt | None:
+    """Return the calling attempt. A thread that outlives its attempt may be serving others."""
+    attempt = calling_attempt()
+    return attempt if attempt is not None and not attempt.is_over else CURRENT.get()
+
+
 def _may_be_calling(kind: CoordinationType) -> bool:
     """Whether the current code may be a step of such a request, which it must not wait for."""
-    return kind in _SAGAS and CURRENT.get() is not None
+    return kind in _SAGAS and _calling_step() is not None
 
 
 def _key_of(operation: dict[str, Any]) -> str:

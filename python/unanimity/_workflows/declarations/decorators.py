@@ -40,6 +40,7 @@ from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import store_name
 from ..._engine import LABELS_KEY, OPTIONS_KEY, Policy
 from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._runtime.attempt import calling_attempt
 from ..._runtime.bridge import in_step_thread
 from ..._stores import is_async
 from ..._values import module_of
@@ -50,7 +51,6 @@ from ..replay.code_fingerprints import fingerprint
 from ..replay.context_variables import IS_DYNAMIC_TOOL, unrecorded
 from ..replay.recorded_values import Shape
 from ..replay.run_state import Run, run_here
-from ..._runtime.attempt import calling_attempt
 from ..replay.thread_guard import check_thread, watch_threads
 from . import retry_policy
 from .queues import Queue, check_queue_use, digest_of_key
