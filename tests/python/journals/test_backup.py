@@ -32,6 +32,7 @@ from unanimity import (
     IStorageStore,
     JournalError,
     Participant,
+    RaftConsensusService,
     Saga,
     TransactionState,
     UnanimityError,
@@ -181,6 +182,50 @@ def test_a_whole_copy_of_a_journal_in_use_is_only_read(tmp_path: Path) -> None:
     # A journal that is not in use can be moved or copied.
     moved = shutil.copy(journal, copies / "moved.db")
     asyncio.run(use(Path(moved)))
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+async def test_only_an_exclusive_store_is_rolled_back_after_a_restore(is_exclusive, tmp_path):
+    journal, backup = str(tmp_path / "journal.db"), str(tmp_path / "backup.db")
+    async with CoordinationService(ledgers(), journal=journal) as service:
+        await commit(service, "early")
+    for verb in ("backup", "restore"):
+        assert run(verb, backup, "--journal", journal).returncode == 0
+    assert run("show", "late", "--journal", journal).returncode == 1
+    store = Ledger("left")
+    store.prepared_list_is_exclusive, store.staged["late"] = is_exclusive, []
+    async with CoordinationService(ledgers() | {"left": store}, journal=journal) as service:
+        await commit(service, "next")
+    assert list(store.staged) == ([] if is_exclusive else ["late"])
+
+
+@pytest.mark.parametrize("keeps_node", [True, False])
+async def test_a_restored_journal_follows_the_later_decisions_of_its_nodes(
+    keeps_node, postgres, tmp_path
+):
+    old, new = (postgres.dsn(postgres.create_database()) for _ in range(2))
+    backup, folder = str(tmp_path / "backup"), tmp_path / "node"
+    peers = [f"a=127.0.0.1:{free_port()}"]
+
+    class BackedUp(Ledger):
+        async def prepare_transaction(self, request: Any) -> Any:
+            await asyncio.to_thread(run, "backup", backup, "--journal", old)
+            return await super().prepare_transaction(request)
+
+    stores = ledgers() | {"left": BackedUp("left")}
+    async with (
+        RaftConsensusService("a", peers, data_dir=folder) as node,
+        CoordinationService(stores, journal=old, consensus_service=node) as service,
+    ):
+        await commit(service, "open")
+    assert json.loads(run("restore", backup, "--journal", new, "--json").stdout)["open"] == ["open"]
+    if not keeps_node:
+        shutil.rmtree(folder)
+    async with (
+        RaftConsensusService("a", peers, data_dir=folder) as node,
+        CoordinationService(stores, journal=new, consensus_service=node) as service,
+    ):
+        assert (await service.wait_for("open", timeout=30)).success is keeps_node
 
 
 def test_what_a_restored_journal_does_to_later_work(tmp_path: Path) -> None:
