@@ -128,7 +128,7 @@ def _changes_of(aggregate: object) -> _Changes:
 
 
 def event(event_type: str) -> Callable[[_Method], _Method]:
-    """Return a decorator that marks a method as the one that applies an event.
+    """Decorate a method so that each call is recorded as an event, which `Aggregates` can save.
 
     Calling the method runs it and records an event of this type, with the arguments as its data.
     The method runs again with the stored arguments whenever the aggregate is loaded, so it must not
@@ -299,7 +299,10 @@ def _copy(value: Any, aggregate: object) -> Any:
 
 
 def new_events(aggregate: object) -> list[tuple[str, dict[str, Any]]]:
-    """Return the type and data of an aggregate's unsaved events. Intended for tests.
+    """Return the unsaved events that an object's `@event` methods have recorded.
+
+    Each event is a pair of its type and a dict of the method's arguments. Use this in tests, to
+    check which events a call has recorded.
 
     Examples:
         >>> from unanimity.aggregates import event, new_events
@@ -429,12 +432,13 @@ class Aggregates(Generic[_Aggregate]):
         self._classes[_name_of(kind)] = kind
 
     async def get(self, stream_id: str) -> _Aggregate:
-        """Load an aggregate.
+        """Rebuild the object with the id `stream_id` from its stored events, and return it.
 
         Raises:
-            LookupError: The stream has no events, or belongs to an unrelated class, as when you ask
-                for an `Account` with the id of an `Order`. That mistake is detected only if you
-                have also created an `Aggregates` object for `Order` with the same service.
+            LookupError: No events are stored under this id, or they belong to an unrelated class,
+                as when you ask for an `Account` with the id of an `Order`. That mistake is detected
+                only if you have also created an `Aggregates` object for `Order` with the same
+                service.
         """
         aggregate, version = await self._from_snapshot(stream_id)
         page = await self._service.read_stream(stream_id, version + 1, _EVENTS_PER_PAGE)
@@ -471,10 +475,12 @@ class Aggregates(Generic[_Aggregate]):
             )
 
     async def add(self, stream_id: str, aggregate: _Aggregate) -> None:
-        """Save a new aggregate.
+        """Save a newly created object under the id `stream_id`, by storing its events.
+
+        At least one of the object's `@event` methods must have been called.
 
         Raises:
-            TransactionAborted: The stream already exists.
+            TransactionAborted: Events are already stored under this id.
         """
         _check_writable(aggregate)
         changes = _changes_of(aggregate)
@@ -492,7 +498,10 @@ class Aggregates(Generic[_Aggregate]):
             raise
 
     async def save(self, *aggregates: _Aggregate) -> None:
-        """Atomically append the new events of one or more aggregates.
+        """Store the events that these objects have recorded since they were loaded or last saved.
+
+        Each call of an `@event` method records one event. The events of all the objects are stored
+        atomically. To save an object for the first time, use `add`.
 
         Raises:
             TransactionAborted: Another writer has changed an aggregate since it was loaded. Load it
@@ -541,7 +550,10 @@ class Aggregates(Generic[_Aggregate]):
         *args: _Parameters.args,
         **named: _Parameters.kwargs,
     ) -> _Result:
-        """Load an aggregate, call a method or function with it, save it, and return the result.
+        """Load the object with the id `stream_id`, change it by calling `function`, and save it.
+
+        The call is `function(aggregate, *args, **named)`, where `aggregate` is the loaded object,
+        so `function` can be a method such as `Account.withdraw`. Returns the result of `function`.
 
         If another writer changes the aggregate first, `change` loads the aggregate again, and calls
         `function` again. `function` must therefore have no side effects other than changing the

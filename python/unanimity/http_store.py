@@ -61,7 +61,7 @@ class HttpStore(IStorageStore):
 
     `url` is the address of that application. `token` is sent as a bearer token. Alternatively, put
     a user name and password in the URL to use HTTP Basic authentication, for example with a proxy.
-    You cannot combine such a URL with `token`.
+    You cannot combine such a URL with `token`. For an https URL, `context` customizes TLS.
 
     A request that gets no response is retried with exponential back-off, for up to
     `timeout_seconds`. If the request belongs to a transaction or a saga step that times out sooner,
@@ -112,30 +112,46 @@ class HttpStore(IStorageStore):
         self._process = os.getpid()
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Ask the remote store to prepare and vote. Raises `StoreError` if it does not respond."""
+        """Send a transaction's operations to the remote store to prepare, and return its vote.
+
+        The vote says whether the store can commit the operations. Raises `StoreError` if the remote
+        store does not respond.
+        """
         return await self._call("prepare", prepare_body(request), request.timeout_seconds)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Ask the remote store to commit. Raises `StoreError` if it does not respond."""
+        """Ask the remote store to commit the changes that it has prepared for this transaction id.
+
+        Raises `StoreError` if the remote store does not respond.
+        """
         return await self._call("commit", {"transaction_id": transaction_id})
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
-        """Ask the remote store to abort. Raises `StoreError` if it does not respond."""
+        """Ask the remote store to discard the changes that it has prepared for this transaction.
+
+        Raises `StoreError` if the remote store does not respond.
+        """
         return await self._call("abort", {"transaction_id": transaction_id})
 
     async def list_prepared_transactions(self) -> list[str]:
-        """List the ids of the remote store's prepared transactions.
+        """List the ids of the transactions that the remote store has prepared but not finished.
 
         Returns an empty list if the remote store does not implement this method.
         """
         return await self._call("list", {})
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Execute one operation. Raises `StoreError` if there is no response."""
+        """Ask the remote store to execute one operation, such as a saga step, immediately.
+
+        Raises `StoreError` if the remote store does not respond.
+        """
         return await self._call("execute", step_body(request), request.timeout_seconds)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo one operation. Raises `StoreError` if there is no response."""
+        """Ask the remote store to undo a saga step, because the saga is being rolled back.
+
+        Raises `StoreError` if the remote store does not respond.
+        """
         return await self._call("compensate", step_body(request), request.timeout_seconds)
 
     async def close(self) -> None:

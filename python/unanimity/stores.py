@@ -216,7 +216,7 @@ class NativeStore(IStorageStore):
             return vars(self).setdefault(name, self._make_native())
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Validate the operations, save them without making them visible, and vote on the commit.
+        """Validate a transaction's operations, save them without making them visible, and vote.
 
         The service calls this in the first phase of a two-phase commit. The returned vote is
         "COMMIT" if the store promises that it can commit, or "ABORT" if it rejects the transaction.
@@ -237,12 +237,19 @@ class NativeStore(IStorageStore):
         return PrepareResult(self.store_name, *self._checked(answer))
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Make the prepared changes visible. This method is idempotent."""
+        """Commit the changes that `prepare_transaction` has saved for this transaction id.
+
+        The service calls this in the second phase of a two-phase commit, once it has decided to
+        commit. Readers can then see the changes. Repeating the call is harmless.
+        """
         answer: tuple[str, str | None] = await call_engine(self._native.commit, transaction_id)
         return CommitResult(self.store_name, *self._checked(answer))
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
-        """Discard the prepared changes. This method is idempotent."""
+        """Discard the changes that `prepare_transaction` has saved for this transaction id.
+
+        The service calls this to roll back a two-phase commit. Repeating the call is harmless.
+        """
         answer: tuple[str, str | None] = await call_engine(self._native.abort, transaction_id)
         return AbortResult(self.store_name, *self._checked(answer))
 
@@ -257,7 +264,8 @@ class NativeStore(IStorageStore):
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
         """Undo a saga step by executing the operation in `request.operation["compensation"]`.
 
-        A repeated call has no effect.
+        The service calls this when it rolls back a saga. If the call is repeated for the same step,
+        the compensation is not applied a second time.
         """
         return await self._step(request, undo=True)
 
@@ -285,7 +293,12 @@ class NativeStore(IStorageStore):
         return OperationResult(self.store_name, status, result, message, retryable)
 
     async def list_prepared_transactions(self) -> list[str]:
-        """List the ids of prepared transactions that are neither committed nor aborted."""
+        """List the ids of the transactions that this store has prepared but not yet finished.
+
+        A transaction is listed from `prepare_transaction` until it is committed or aborted. After a
+        crash, the service uses the list to find the transactions that it must still commit or
+        abort.
+        """
         return await call_engine(self._native.list_prepared)
 
     def _mistake_in(self, operation: dict[str, Any]) -> str | None:
@@ -302,7 +315,10 @@ class NativeStore(IStorageStore):
         return answer
 
     async def close(self) -> None:
-        """Close any files and connections, without aborting the prepared transactions."""
+        """Close the store's files and connections, if it has any.
+
+        Closing does not abort the transactions that the store has prepared.
+        """
         await run_to_completion(asyncio.to_thread(self._native.close))
 
     def __repr__(self) -> str:
@@ -317,10 +333,11 @@ class SqlStore(ReadsRows, NativeStore):
     """The SQLAlchemy dialect names of the database."""
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return SqlOperations(add)
 
@@ -329,11 +346,12 @@ class SqlStore(ReadsRows, NativeStore):
         return RowSnapshot(self._native.snapshot())
 
     async def outbox(self, connection: Any, request: CoordinationRequest) -> None:
-        """Write a request to the outbox, in the open transaction of your own connection.
+        """Save a request, so that a service runs it after your own database transaction commits.
 
-        The outbox is a table of requests in this store's database. If your transaction commits, a
-        service runs the request once. That service needs a store for this database that was created
-        with `serves_outbox=True`. If your transaction rolls back, the request never runs.
+        The request is written to the outbox, a table in this store's database, as part of the
+        transaction that is open on `connection`. If that transaction commits, a service runs the
+        request once. That service needs a store for this database that was created with
+        `serves_outbox=True`. If your transaction rolls back, the request never runs.
 
         `connection` must be connected to this store's database. For SQLite and PostgreSQL, it can
         be any connection that `Transaction.enlist` accepts. For MySQL and MariaDB, use a connection
@@ -346,13 +364,15 @@ class SqlStore(ReadsRows, NativeStore):
         await write_intent(connection, request, self._dialects)
 
     def after_commit(self, connection: Any, coordination_id: str | None = None) -> OutboxBlock:
-        """Collect operations in an `async with` block, to run after your transaction commits.
+        """Return an `async with` block whose operations run after your SQL transaction commits.
 
         When the block exits, the operations are written to the outbox, which is a table of requests
         in this store's database. That write is part of the open transaction of `connection`, your
         own connection to the database. If your transaction commits, a service runs the operations
         once. That service needs a store for this database that was created with
         `serves_outbox=True`. If the transaction rolls back, the operations never run.
+
+        `coordination_id` is the id under which the operations run. By default, one is generated.
 
         Examples:
             >>> people, index = PostgresStore("postgresql://app@localhost/shop"), MemoryStore()
@@ -368,7 +388,9 @@ class SqlStore(ReadsRows, NativeStore):
 
 
 class MemoryStore(NativeStore):
-    """An in-memory key-value store. Supports put, delete and check. Its data is not persisted.
+    """A key-value store that keeps its data only in memory, until the process exits.
+
+    It supports the operations `put`, `delete` and `check`.
 
     Args:
         name: The name that identifies the store in error and log messages.
@@ -391,10 +413,11 @@ class MemoryStore(NativeStore):
         super().__init__(self._create_native(name), name)
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return KeyValueOperations(add)
 
@@ -403,7 +426,7 @@ class MemoryStore(NativeStore):
         return await call_engine(self._native.get, key)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys that start with `prefix`, in no particular order.
+        """Yield the committed keys that start with `prefix` in batches, in no particular order.
 
         If the store's data changes while you iterate, a key can appear more than once.
         """
@@ -436,35 +459,43 @@ class FileStore(NativeStore):
         super().__init__(self._create_native(name, root=self._path), name)
 
     def operations_for(self, add: AddOperation) -> FileOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return FileOperations(add)
 
     async def get(self, key: str) -> bytes | None:
-        """Return the content of a committed file, or None if it does not exist."""
+        """Return the committed bytes of the file at the relative path `key`.
+
+        Returns None if there is no such file.
+        """
         return await call_engine(self._native.get, key)
 
     async def get_text(self, key: str, encoding: str = "utf-8") -> str | None:
-        """Return the content of a committed file as text, or None if it does not exist."""
+        """Return the committed content of the file at the relative path `key`, as text.
+
+        Returns None if there is no such file.
+        """
         content = await self.get(key)
         return None if content is None else content.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys, in no particular order.
+        """Yield the relative paths of the committed files in batches, in no particular order.
 
         To list only the files under one folder, pass the folder and a slash as `prefix`, as in
-        "2030/". Any text after the last slash in `prefix` is ignored.
+        "2030/". Any text after the last slash is ignored, so "2030/jan" lists the same files as
+        "2030/".
         """
         return pages_of(keys_of_folder(self._path, prefix))
 
     def part(self, folder: str | os.PathLike[str] = "") -> Part:
         """Select a folder to pass to `CoordinationService.protect`.
 
-        `protect` saves the folder's files, and restores them if your block fails. `folder` is
-        relative to the store's root. By default, all of the store's files are selected.
+        `protect` saves the folder's files, and restores them if the code in its `with` block fails.
+        `folder` is relative to the store's root. By default, all of the store's files are selected.
         """
         return Part(self, folder=os.fspath(folder))
 
@@ -477,10 +508,13 @@ class _OffersRows:
         key: str | Sequence[str] | None = None,
         where: Mapping[str, Any] | None = None,
     ) -> Part:
-        """Select rows that `CoordinationService.protect` saves, and restores if your block fails.
+        """Select rows of a table to pass to `CoordinationService.protect`.
+
+        `protect` saves a copy of the selected rows, and restores them if the code in its `with`
+        block fails.
 
         Args:
-            table: An existing table.
+            table: The name of the table, which must already exist.
             key: The columns that identify a row. They must have a unique index. The default is the
                 primary key.
             where: Selects rows by their values. Give one value or a list of values for a column, as
@@ -554,7 +588,8 @@ class PostgresStore(SqlStore, _OffersRows):
     `last_resource`), it uses a plain COMMIT instead.
 
     Args:
-        dsn: A URL, or a key=value connection string.
+        dsn: The database's address, as a URL ("postgresql://app@localhost/shop") or as key=value
+            pairs ("host=localhost dbname=shop").
         name: The name that identifies the store in error and log messages.
         min_connections: The minimum size of the connection pool.
         max_connections: The maximum size of the connection pool.
@@ -614,7 +649,9 @@ class PostgresStore(SqlStore, _OffersRows):
         column: str = "embedding",
         distance: Distance = "cosine",
     ) -> list[Match]:
-        """Search committed rows with the pgvector extension, and return the nearest first.
+        """Return the committed rows whose vectors are nearest to `vector`, nearest first.
+
+        The search requires the pgvector extension.
 
         Args:
             table: The table to search.
@@ -622,10 +659,10 @@ class PostgresStore(SqlStore, _OffersRows):
             limit: The maximum number of matches.
             where: Restricts the search to rows with these values. Give one value or a list of
                 values for a column, as in `{"owner": "ann", "year": [2030, 2031]}`.
-            key: The column that identifies a row.
+            key: The column that identifies a row. Its value is returned as `Match.key`.
             column: The column that contains the vectors.
-            distance: "cosine", "l2", "l1" or "inner_product". PostgreSQL uses a vector index only
-                if the index was built for the same distance function.
+            distance: The distance function: "cosine", "l2", "l1" or "inner_product". PostgreSQL
+                uses a vector index only if the index was built for the same distance function.
         """
         return await nearest_rows(
             self.fetch_typed, table, vector, limit, where or {}, key, column, distance
@@ -699,17 +736,18 @@ class RedisDurability:
     """
 
     level: str
-    """When the server syncs a write to disk.
+    """A word that says when the Redis server syncs a write to disk.
 
-    With "always" and "waited", it does so before the store confirms the change. With
-    "every_second", it does so once a second. With "system", the operating system decides when. With
-    "snapshots", data reaches the disk only in snapshots. The level is "unknown" if the store cannot
-    read the server's settings.
+    With "always", the server syncs each write before it responds. With "waited", it syncs once a
+    second, and the store waits for that sync before it confirms a change. With "every_second", the
+    server syncs once a second, and the store does not wait. With "system", the operating system
+    decides when. With "snapshots", data reaches the disk only in snapshots. The level is "unknown"
+    if the store cannot read the server's settings.
     """
     is_durable: bool
-    """Whether a change is on the server's disk once it is reported as prepared or committed."""
+    """Whether a change is on the Redis server's disk as soon as it is prepared or committed."""
     explanation: str
-    """What the level means, and how to improve it."""
+    """A message that explains `level`, and how to make the server's writes more durable."""
 
 
 class RedisStore(NativeStore):
@@ -757,10 +795,11 @@ class RedisStore(NativeStore):
         super().__init__(native, name)
 
     def operations_for(self, add: AddOperation) -> RedisOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return RedisOperations(add)
 
@@ -774,14 +813,14 @@ class RedisStore(NativeStore):
         return None if value is None else value.decode(encoding)
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the committed keys that start with `prefix`, in no particular order.
+        """Yield the committed keys that start with `prefix` in batches, in no particular order.
 
         If the store's data changes while you iterate, a key can appear more than once.
         """
         return _key_pages(self._native, prefix)
 
     async def durability(self) -> RedisDurability:
-        """Report whether the server can lose acknowledged writes in a crash.
+        """Report whether a crash of the Redis server can lose writes that it has acknowledged.
 
         The result is based on the settings that the server had when the store connected.
         """

@@ -27,7 +27,7 @@ _Event = Any
 
 
 class CoordinationEventHandler:
-    """Records metrics for coordination events, and sends alerts for those that need attention.
+    """Turns the events that a service publishes on its bus into metrics and alerts.
 
     Subscribe it with `bus.subscribe("*", handler.handle_coordination_event)`. The metrics collector
     needs the methods `increment_counter(name, labels=...)` and `record_histogram(name, seconds)`.
@@ -40,8 +40,10 @@ class CoordinationEventHandler:
 
     Args:
         coordination_service: The service whose events the handler receives, or None.
-        metrics_collector: Receives the counters and durations.
-        alerting_service: Receives the alerts for failures, deadlocks and network partitions.
+        metrics_collector: The object in which the handler records counters and durations, such as a
+            `PrometheusMetrics`.
+        alerting_service: The object to which the handler sends alerts about failures, deadlocks and
+            network partitions, such as a `LogAlerting`.
 
     Examples:
         >>> bus, metrics = InProcessEventBus(), PrometheusMetrics()

@@ -44,7 +44,7 @@ class FencingToken(int):
 
 @dataclass
 class PrepareRequest:
-    """Asks a store to prepare its operations, so that it can commit them later.
+    """The argument of a store's `prepare_transaction`: the operations to save for a later commit.
 
     `fencing_tokens` maps each resource that the coordination has locked to the lock's fencing
     token, a number that increases with each grant of the lock. Each token is an `int` with an extra
@@ -65,12 +65,13 @@ class PrepareRequest:
     Attributes:
         transaction_id: The coordination's id. The service later passes the same id to
             `commit_transaction` or `abort_transaction`.
-        operations: The request's operations for this store, in their order.
-        timeout_seconds: The time that remains for the store to vote.
+        operations: The transaction's operations for this store, in the order in which to apply
+            them.
+        timeout_seconds: How many seconds the store has left to return from `prepare_transaction`.
         fencing_tokens: The fencing token of each resource that the coordination has locked, by the
             resource's name.
-        metadata: The W3C trace headers. The `metadata` of your `CoordinationRequest` is not
-            included.
+        metadata: The W3C trace headers (`traceparent`, `tracestate`), if the coordination is
+            traced. The `metadata` of your `CoordinationRequest` is not included.
 
     Examples:
         >>> request = PrepareRequest("lamp-1", [{"type": "put", "key": "lamp", "value": 2}], 30)
@@ -87,13 +88,13 @@ class PrepareRequest:
 
 @dataclass
 class PrepareResult:
-    """A store's vote: "COMMIT", "ABORT", or "READ_ONLY" if it has nothing to commit.
+    """The result of a store's `prepare_transaction`: its vote on whether the transaction commits.
 
     Attributes:
         store_name: The name of the store that votes.
         vote: "COMMIT" promises that the store can commit, even after a crash. "ABORT" aborts the
-            whole transaction.
-        reason: Why the store votes "ABORT". The caller finds it in the error message.
+            transaction in all stores. "READ_ONLY" means that the store has nothing to commit.
+        reason: Why the store votes "ABORT". This text appears in the transaction's error message.
 
     Examples:
         >>> PrepareResult("stock", "ABORT", "out of stock")
@@ -110,13 +111,14 @@ class PrepareResult:
 
 @dataclass
 class CommitResult:
-    """The response to a commit: "SUCCESS", or "FAILED" if the store can never commit.
+    """The result of a store's `commit_transaction`, which says whether the store has committed.
 
     Attributes:
         store_name: The name of the store that responds.
-        status: "SUCCESS" or "FAILED". After "FAILED", an operator must resolve the transaction with
-            `unanimity resolve`. To have the commit retried, raise an exception instead.
-        error_message: Why the store cannot commit.
+        status: "SUCCESS", or "FAILED" if the store can never commit the transaction. After
+            "FAILED", an operator must resolve the transaction with `unanimity resolve`. To have the
+            commit retried, raise an exception instead.
+        error_message: Why the store cannot commit, if `status` is "FAILED".
 
     Examples:
         >>> CommitResult("stock", "SUCCESS")
@@ -149,13 +151,14 @@ class PartialCommitResult(CommitResult):
 
 @dataclass
 class AbortResult:
-    """The response to an abort: "SUCCESS", or "FAILED" if the store can never roll back.
+    """The result of a store's `abort_transaction`, which says whether the store has rolled back.
 
     Attributes:
         store_name: The name of the store that responds.
-        status: "SUCCESS" or "FAILED". After "FAILED", an operator must resolve the transaction with
-            `unanimity resolve`. To have the abort retried, raise an exception instead.
-        error_message: Why the store cannot roll back.
+        status: "SUCCESS", or "FAILED" if the store can never roll back the transaction. After
+            "FAILED", an operator must resolve the transaction with `unanimity resolve`. To have the
+            abort retried, raise an exception instead.
+        error_message: Why the store cannot roll back, if `status` is "FAILED".
 
     Examples:
         >>> AbortResult("stock", "SUCCESS")
@@ -172,17 +175,20 @@ class AbortResult:
 
 @dataclass
 class OperationRequest:
-    """Asks a store to execute or compensate one step.
+    """The argument of a store's `execute_operation` and `compensate_operation`.
+
+    It describes one operation, such as a saga step, that the store must execute or undo.
 
     Attributes:
         transaction_id: The coordination's id.
         operation_id: The step's id. Neither this id nor `transaction_id` changes when the step is
             retried, so use the two together as an idempotency key.
-        operation: The operation's dict, with its "type" and its other fields.
+        operation: The operation to execute or undo, as a dict with its "type" and its other fields.
         attempt: The number of this attempt, starting at 1.
-        context: The results of earlier steps, by their ids.
+        context: A dict that maps the id of each earlier step of the saga to that step's result.
         timeout_seconds: How long this attempt may take.
-        metadata: The trace headers, as in `PrepareRequest`.
+        metadata: The W3C trace headers (`traceparent`, `tracestate`), if the coordination is
+            traced.
 
     Examples:
         >>> operation = {"type": "charge", "amount": 5}
@@ -226,7 +232,7 @@ class OperationRequest:
 
 @dataclass
 class OperationResult:
-    """The response to a step: "SUCCESS" or "FAILED".
+    """The result of a store's `execute_operation` or `compensate_operation`.
 
     Attributes:
         store_name: The name of the store that responds.
@@ -235,7 +241,7 @@ class OperationResult:
         result: The step's result. Later steps and compensations find it in `request.context`, under
             this step's `operation_id`.
         error_message: Why the step failed.
-        retryable: Whether a step that has "FAILED" is tried again.
+        retryable: Whether the service may retry the step if `status` is "FAILED".
 
     Examples:
         >>> OperationResult("payments", "FAILED", error_message="timed out", retryable=True)
@@ -264,7 +270,9 @@ def _missing(method: _Method) -> _Method:
 
 
 class IStorageStore(ABC):
-    """The interface of a store. A custom store need not inherit from this class.
+    """The methods that a service calls on a store.
+
+    A custom store implements them, but need not inherit from this class.
 
     A store needs only the methods for the coordination types that you use it with. For example,
     event sourcing needs only `apply_event`.
@@ -302,6 +310,10 @@ class IStorageStore(ABC):
     """
 
     store_name: str
+    """The name that identifies the store in error and log messages.
+
+    Operations refer to the store by its key in the service's `stores`, which can be another name.
+    """
 
     prepared_list_is_exclusive: bool = False
     """Whether the service may roll back prepared transactions that are not in its journal.
@@ -341,7 +353,11 @@ class IStorageStore(ABC):
 
     @_missing
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Validate the operations, persist them without making them visible, and vote.
+        """Validate a transaction's operations, save them without making them visible, and vote.
+
+        The service calls this in the first phase of a two-phase commit. Return a `PrepareResult`
+        with the vote "COMMIT" once the operations are saved durably, or "ABORT" to reject the
+        transaction.
 
         Args:
             request: The transaction's id, and its operations for this store.
@@ -350,7 +366,10 @@ class IStorageStore(ABC):
 
     @_missing
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Make the prepared changes visible. Must be idempotent.
+        """Make the changes that `prepare_transaction` has saved for this transaction visible.
+
+        The service calls this in the second phase of a two-phase commit, once it has decided to
+        commit. It may repeat the call, so the method must be idempotent.
 
         Args:
             transaction_id: The id from the `PrepareRequest`.
@@ -359,7 +378,10 @@ class IStorageStore(ABC):
 
     @_missing
     async def abort_transaction(self, transaction_id: str) -> AbortResult | Any:
-        """Discard the prepared changes. Must be idempotent, and must accept an unknown id.
+        """Discard the changes that `prepare_transaction` has saved for this transaction.
+
+        The service calls this to roll back a two-phase commit. The method must be idempotent, and
+        must succeed even if the store does not know the id.
 
         Args:
             transaction_id: The transaction's id, as in its `PrepareRequest`. The store may never
@@ -385,7 +407,10 @@ class IStorageStore(ABC):
 
     @_missing
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
-        """Undo a step that was, or may have been, executed. Must be idempotent.
+        """Undo a saga step that `execute_operation` has executed, or may have executed.
+
+        The service calls this when it rolls back a saga. It may repeat the call, so the method must
+        be idempotent.
 
         If the service has received the step's result, you find it in
         `request.context[request.operation_id]`. If that key is missing, the step may never have
@@ -418,16 +443,22 @@ class IStorageStore(ABC):
 
     @_missing
     async def list_prepared_transactions(self) -> list[str]:
-        """List the ids of prepared transactions that are neither committed nor aborted."""
+        """List the ids of the transactions that this store has prepared but not yet finished.
+
+        A transaction is listed from `prepare_transaction` until it is committed or aborted. After a
+        crash, the service uses the list to find the transactions that it must still commit or
+        abort.
+        """
         return []
 
     @_missing
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Let a custom store delete its records of finished transactions, whose ids may be reused.
+        """Let a custom store delete its bookkeeping about finished transactions.
 
         If your class implements this method, the service calls it just before it removes finished
         transactions from the journal. By default, transactions are removed 30 days after they have
-        finished; see the setting `retention.finished_days`.
+        finished; see the setting `retention.finished_days`. Their ids can then be used for new
+        transactions.
 
         The inherited method does nothing. `MemoryStore`, `FileStore`, `RedisStore` and the SQL
         stores delete their records without it. `HttpStore` does not forward the call to the remote
@@ -437,7 +468,7 @@ class IStorageStore(ABC):
 
     @_missing
     async def close(self) -> None:
-        """Close files and connections. Prepared transactions stay prepared."""
+        """Close the store's files and connections, without aborting its prepared transactions."""
         return None
 
     def _not_implemented(self, method: str) -> NotImplementedError:

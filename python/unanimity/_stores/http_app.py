@@ -72,7 +72,9 @@ class Refusal(Exception):
 
 
 class StoreApp:
-    """The ASGI application that `store_app` returns.
+    """An ASGI application that serves one store to `HttpStore` clients.
+
+    Create it with `store_app`, and run it with an ASGI server such as uvicorn.
 
     Examples:
         >>> from unanimity.http_store import StoreApp, store_app

@@ -37,10 +37,11 @@ class IKeyListing(Protocol):
     """
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield the committed keys in pages, so that memory use stays bounded.
+        """Yield the store's committed keys in batches, so that they need not all fit in memory.
 
-        Keys can be in any order, and can appear more than once. Prepared changes are not listed.
-        `prefix` is only a hint: a store may also yield keys that do not start with it.
+        Keys can be in any order, and can appear more than once. The changes of transactions that
+        have not committed yet must not affect the result. `prefix` is only a hint: a store may also
+        yield keys that do not start with it.
         """
 
     async def get(self, key: str) -> Any:

@@ -108,7 +108,11 @@ class Operations:
         self._add = add
 
     def add(self, type: str, /, **fields: Any) -> str:
-        """Add an operation of this type, and return its id."""
+        """Add an operation on this store to the transaction, and return the operation's id.
+
+        `type` is the operation's type, and the keyword arguments are its other fields, as in
+        `add("put", key="lamp", value=2)`.
+        """
         return self._add(type, fields)
 
     if not TYPE_CHECKING:

@@ -8,9 +8,9 @@ from .._values.capture import snapshot
 
 
 class Part:
-    """A selection of a store's data, such as a folder or some rows, for a protected block.
+    """Some of a store's data, such as a folder or rows, to pass to `CoordinationService.protect`.
 
-    `CoordinationService.protect` saves the selected data, and restores it if your block fails. The
+    `protect` saves the selected data, and restores it if the code in its `with` block fails. The
     built-in stores that support this have a `part()` method, which returns a `Part`.
 
     To protect data in a custom store, create `Part(store, **selection)` yourself. The store needs a

@@ -30,12 +30,13 @@ _upcasters: dict[str, list[Callable[[dict[str, Any]], dict[str, Any]]]] = {}
 
 
 def upcast(event_type: str, version: int) -> Callable[[_Upcaster], _Upcaster]:
-    """Return a decorator that registers a function to convert old events as they are read.
+    """Decorate a function that converts stored events from an old data format to the next one.
 
-    The function receives the `data` of an event whose schema version is `version`, and returns the
-    data for `version + 1`. An event without "schema_version" in its metadata has version 1. All
-    readers then see the latest version: `read_stream`, `subscribe_events`, the `apply_event` method
-    of stores, and `Aggregates`.
+    The function is called whenever an event of the type `event_type` with the schema version
+    `version` is read. It receives the event's `data`, and returns the data for `version + 1`. An
+    event without "schema_version" in its metadata has version 1. All readers then see the latest
+    version: `read_stream`, `subscribe_events`, the `apply_event` method of stores, and
+    `Aggregates`.
 
     When you append a new event, put its schema version in its metadata, as in
     `metadata={"schema_version": 2}`. `Aggregates` does that automatically. Register the same

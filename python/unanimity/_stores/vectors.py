@@ -44,8 +44,15 @@ class Match:
     """
 
     key: str
+    """The key under which the matching vector is stored."""
     score: float
+    """The distance or the similarity between this vector and the query vector.
+
+    In Qdrant with cosine, dot product or sparse vectors, a higher score is a better match. In all
+    other cases, a lower score is.
+    """
     payload: dict[str, Any] = field(default_factory=dict)
+    """The metadata that is stored with the vector. In PostgreSQL, it is the row's other columns."""
 
 
 def vector_stores(stores: Mapping[str, Any]) -> dict[str, bool]:

@@ -54,7 +54,9 @@ def register_type(
     *,
     name: str | None = None,
 ) -> None:
-    """Allow instances of a class, and of its subclasses, in requests and results.
+    """Register how to store instances of a class and its subclasses in the journal.
+
+    You can then use such instances in requests and results. For example:
 
         register_type(Money, lambda money: [money.amount, money.unit], lambda parts: Money(*parts))
 

@@ -23,7 +23,9 @@ EventHandler = Callable[[dict[str, Any]], Any]
 
 
 class IEventBus(ABC):
-    """The interface of an event bus.
+    """The base class for a custom event bus, which you pass to a service as `event_bus`.
+
+    A subclass must implement `publish_event`. Implementing `subscribe` is optional.
 
     Examples:
         >>> class Printer(IEventBus):
@@ -52,7 +54,10 @@ class IEventBus(ABC):
 
 
 class Subscription:
-    """A subscription to a bus. It is active until `unsubscribe()` or the end of `async with`.
+    """A handler's registration with an event bus, as returned by the bus's `subscribe` method.
+
+    The handler receives events until you call `unsubscribe()`. If you use the subscription in
+    `async with`, leaving the block unsubscribes too.
 
     Examples:
         >>> async with InProcessEventBus() as bus:
@@ -70,7 +75,7 @@ class Subscription:
         self._end: Callable[[], Awaitable[bool]] | None = end
 
     async def unsubscribe(self) -> bool:
-        """End the subscription, and wait for running handler calls to finish.
+        """Stop delivering events to the handler, and wait for its running calls to finish.
 
         Returns False if the subscription was already ended.
         """
@@ -105,16 +110,20 @@ class ParkedEvent:
     """
 
     event: dict[str, Any]
+    """The published event that the handler failed to process."""
     event_id: str
+    """The event's "event_id". Pass it to the bus's `redrive` to retry the event."""
     group: str
-    """The group whose handler failed.
+    """The `group` of the subscription whose handler failed. Pass it to the bus's `redrive`.
 
     If you subscribed without a group, this is a name that the bus has generated.
     """
     attempts: int
+    """How many attempts to handle the event were made before it was parked."""
     error_message: str
-    """The handler's last error."""
+    """The message of the error with which the handler's last attempt failed."""
     parked_at: datetime
+    """When the bus set the event aside, in UTC."""
 
     @staticmethod
     def from_engine(

@@ -49,7 +49,11 @@ class NativeEventBus(AsyncResource, IEventBus):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the bus, and check that it responds. You can call this more than once."""
+        """Open the bus now, and raise an exception if it cannot be used.
+
+        Calling this is optional, because a bus also opens on first use. You can call it more than
+        once.
+        """
         await call_engine(self._native().parked, 1)
 
     async def _probe(self) -> None:
@@ -57,7 +61,10 @@ class NativeEventBus(AsyncResource, IEventBus):
         await call_engine(self._native().parked, 1)
 
     async def close(self) -> None:
-        """End all subscriptions of this bus, and wait for running handlers to finish."""
+        """Close the bus: end its subscriptions, and wait for running handlers to finish.
+
+        You cannot use the bus object again afterwards.
+        """
         for redriver in self._redrivers.copy():
             redriver.stop()
         was_closed, self._closed = self._closed, True
@@ -81,8 +88,10 @@ class NativeEventBus(AsyncResource, IEventBus):
     async def publish_event(self, event: dict[str, Any]) -> None:
         """Publish an event, and return once the bus has queued or stored it.
 
-        Handlers receive a copy of the event. If the event has no "event_id" key, the bus adds one
-        to that copy. If this call is cancelled, the event may or may not have been published.
+        `event` is a dict with a string under the key "type", which selects the handlers that
+        receive it. Handlers receive a copy of the event. If the event has no "event_id" key, the
+        bus adds one to that copy. If this call is cancelled, the event may or may not have been
+        published.
         """
         await call_engine(self._native().publish, traced_event(event))
 
@@ -111,8 +120,8 @@ class NativeEventBus(AsyncResource, IEventBus):
         again.
 
         Args:
-            event_type: The type of the events, or "*" for all types.
-            handler: An async or sync function that takes an event.
+            event_type: The "type" of the events to receive, or "*" for all types.
+            handler: An async or sync function that takes the event's dict as its argument.
             group: A name for a set of subscriptions that divide the events among themselves, so
                 that each event is handled by one of them. Without a group, a subscription receives
                 only the events that are published while it is active. On an `InProcessEventBus`, a
@@ -122,16 +131,17 @@ class NativeEventBus(AsyncResource, IEventBus):
                 events, starting with the oldest. `JournalEventBus` and `PostgresEventBus` give a
                 new group at most the last 100,000 stored events.
             attempts: How many times the handler may fail for one event before the event is parked.
-                If you omit this argument, the limit is 5, and calls that fail because a server is
-                unreachable or overloaded do not count toward it. If you pass a number, every failed
-                call counts. If the handler raises `Permanent`, the event is parked immediately.
+                If you omit this argument, the limit is 5, and calls that fail because a server that
+                the handler uses is unreachable or overloaded do not count toward it. If you pass a
+                number, every failed call counts. If the handler raises `Permanent`, the event is
+                parked immediately.
             max_in_flight: The maximum number of events that are handled concurrently.
             timeout_seconds: How long one call of the handler may take before it counts as failed.
-            ordered: Whether later events wait if the handler fails because a server is unreachable
-                or overloaded. With True, the failed event is retried, and later events that have
-                the same value under their "stream" key wait for it. With False, those later events
-                are delivered without waiting, and the failed event is parked and later retried
-                automatically. You cannot combine False with `attempts`.
+            ordered: Whether later events wait if the handler fails because a server that it uses is
+                unreachable or overloaded. With True, the failed event is retried, and later events
+                that have the same value under their "stream" key wait for it. With False, those
+                later events are delivered without waiting, and the failed event is parked and later
+                retried automatically. You cannot combine False with `attempts`.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -170,7 +180,10 @@ class NativeEventBus(AsyncResource, IEventBus):
         return Subscription(event_type, group, end)
 
     async def parked(self, limit: int = 1000) -> list[ParkedEvent]:
-        """List the parked events, whose handlers failed on every attempt, oldest first."""
+        """List the events that the bus has parked (set aside) because their handler kept failing.
+
+        Returns at most `limit` events, oldest first. To retry one, call `redrive`.
+        """
         most = checked_count(limit, "limit")
         rows: list[tuple[Any, ...]] = await call_engine(self._native().parked, most)
         return [ParkedEvent.from_engine(*row) for row in rows]
@@ -191,7 +204,10 @@ class NativeEventBus(AsyncResource, IEventBus):
 
 
 class InProcessEventBus(NativeEventBus):
-    """An event bus for the tasks of one process. Events are neither persisted nor deduplicated.
+    """An event bus that delivers events in memory, between the tasks of one process.
+
+    Events are lost when the process exits. An event that you publish twice is delivered twice, even
+    with the same "event_id".
 
     Subscriptions that pass the same `group` to `subscribe` share a queue, which holds at most
     `queue_size` unhandled events. If a group's queue is full, publishing raises an EventBusError
@@ -215,7 +231,7 @@ class InProcessEventBus(NativeEventBus):
 
 
 class JournalEventBus(NativeEventBus):
-    """An event bus for the processes of one machine, in a file next to the journal.
+    """An event bus for the processes of one machine, stored in a file next to a service's journal.
 
     It needs no server. Pass the path of your service's journal as `journal`. The bus appends "-bus"
     to that path, so for "shop.db" it stores its events in "shop.db-bus".
@@ -274,10 +290,10 @@ class NatsEventBus(NativeEventBus):
     """An event bus on a NATS server with JetStream enabled (`nats-server -js`).
 
     Args:
-        url: "nats://host:port". Add "user:password@" if the server requires it, use "tls://" for
-            TLS, and separate several URLs with commas. To use credentials or certificates from
-            files, give their paths in the URL's query parameters "credentials", "nkey", "tls_ca",
-            "tls_cert" and "tls_key".
+        url: The server's address, as in "nats://host:port". Add "user:password@" if the server
+            requires it, use "tls://" for TLS, and separate several URLs with commas. To use
+            credentials or certificates from files, give their paths in the URL's query parameters
+            "credentials", "nkey", "tls_ca", "tls_cert" and "tls_key".
         stream: The name of the JetStream stream that stores the events.
         partitions: The number of partitions that events are spread over. Events that have the same
             value under their "stream" key go to the same partition. A group of subscriptions
@@ -286,8 +302,8 @@ class NatsEventBus(NativeEventBus):
             has been created.
         replicas: In a NATS cluster, the number of servers that store the stream.
         publish_seconds: How long to wait for the server's acknowledgement before publishing fails.
-        redelivery_seconds: How long a process may be unresponsive before its events are redelivered
-            to another one.
+        redelivery_seconds: How long a subscribing process may be unresponsive before the server
+            delivers its unhandled events to another process in the same group.
         retention_seconds: How long the server keeps events.
         duplicate_seconds: An event is ignored if one with the same "event_id" was published within
             this many seconds.

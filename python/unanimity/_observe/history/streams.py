@@ -11,7 +11,10 @@ from ..._base.module_names import keep_module_name
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A stream's state at one version, so that older events need not be read again.
+    """A saved value, such as a balance, that was computed from a stream's events up to a version.
+
+    `service.save_snapshot` saves it, and `service.load_snapshot` returns it. To get the current
+    value, start from `state`, and apply only the events after `version`.
 
     Examples:
         >>> class Balances:
@@ -30,9 +33,13 @@ class Snapshot:
     """
 
     stream_id: str
+    """The id of the event stream that the snapshot summarizes."""
     version: int
+    """The `version` of the stream's last event that is reflected in `state`."""
     state: Any
+    """The value that was passed to `save_snapshot`, such as `{"total": 5}`."""
     taken_at: datetime
+    """When the snapshot was saved."""
 
 
 @dataclass(frozen=True)
@@ -61,9 +68,13 @@ class ProjectionRecord:
     """
 
     store_name: str
+    """The service's name for the store that applies the events."""
     position: int
+    """The `global_position` of the last event that the store has applied."""
     parked_at_position: int | None = None
+    """The `global_position` of the event that the service has stopped retrying, or None."""
     error_message: str | None = None
+    """The store's most recent error, if it has failed to apply the next event."""
 
 
 keep_module_name(__name__)

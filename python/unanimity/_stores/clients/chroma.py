@@ -115,7 +115,7 @@ class ChromaStore(PointStore):
 
     @property
     def collection(self) -> Any:
-        """The client's collection object. The collection is created if it does not exist.
+        """Chroma's own `Collection` object. The collection is created if it does not exist.
 
         Writes through this object bypass transactions, so make them only inside a
         `CoordinationService.protect` block.
@@ -155,10 +155,11 @@ class ChromaStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ChromaOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return ChromaOperations(add)
 
@@ -177,7 +178,9 @@ class ChromaStore(PointStore):
         return values
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write several records to Chroma, in batches.
+        """Write several vectors to Chroma immediately, in batches.
+
+        `values` maps each key to a dict with its "vector", "payload" and "document".
 
         This bypasses transactions. In application code, use `tx.on(store).put` instead.
         """
@@ -215,10 +218,10 @@ class ChromaStore(PointStore):
             collection.delete(ids=some)
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the server would reject these records, individually or together.
+        """Raise if Chroma would reject the vectors and payloads that a transaction wants to write.
 
-        The store calls this while it prepares a transaction, with the values of all the
-        transaction's `put` operations. If this method rejects them, the transaction is aborted.
+        The store calls this while it prepares a transaction. `values` maps the key of each `put` to
+        its value. If a value or the batch as a whole is rejected, the transaction is aborted.
         """
         points = {key: self._checked_point(key, value) for key, value in values.items()}
         collection = self.collection
@@ -314,7 +317,10 @@ class ChromaStore(PointStore):
         return " ".join(str(error).split()) if is_quota else refusal_of_client(error)
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all records. `prefix` is ignored."""
+        """Yield every key in the Chroma collection, whether or not it starts with `prefix`.
+
+        This generator blocks. In async code, use `list_keys` instead.
+        """
         offset, collection = 0, self._existing()
         while collection is not None and (
             keys := collection.get(limit=_RECORDS_PER_REQUEST, offset=offset, include=[])["ids"]
@@ -323,7 +329,10 @@ class ChromaStore(PointStore):
             offset += len(keys)
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select data that `CoordinationService.protect` saves, and restores if your block fails.
+        """Select vectors to pass to `CoordinationService.protect`.
+
+        `protect` saves a copy of the selected vectors, and restores them if the code in its `with`
+        block fails.
 
         `where` selects the vectors by their payload. Give one value or a list of values for a
         field, as in `{"by": "ann", "year": [2030, 2031]}`.
@@ -363,7 +372,7 @@ class ChromaStore(PointStore):
         *,
         among: Collection[str] | None = None,
     ) -> list[Match]:
-        """Search the committed records and return the nearest ones first.
+        """Return the committed vectors that are nearest to `vector`, nearest first.
 
         Args:
             vector: The query vector.

@@ -109,21 +109,25 @@ class FalkorStore(StagedDuties):
 
     @property
     def graph(self) -> Any:
-        """The client's graph object. Use it for queries, and change data only in transactions."""
+        """FalkorDB's own graph object. Use it for queries, and change data only in transactions."""
         return self._client.get().select_graph(self._name)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return GraphOperations(add)
 
     async def fetch(
         self, statement: str, parameters: dict[str, Any] | None = None
     ) -> list[list[Any]]:
-        """Run a read-only statement against committed data and return its rows."""
+        """Run a read-only Cypher query on committed data, and return each row as a list of values.
+
+        The query refers to an entry of `parameters` as `$name`.
+        """
         rows: list[list[Any]] = await in_thread(self._rows, statement, snapshot(parameters or {}))
         return rows
 

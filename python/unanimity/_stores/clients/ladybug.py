@@ -92,17 +92,21 @@ class LadybugStore(StagedDuties):
         return self._shared.open(self)
 
     def operations_for(self, add: AddOperation) -> GraphOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return GraphOperations(add)
 
     async def fetch(
         self, statement: str, parameters: dict[str, Any] | None = None
     ) -> list[list[Any]]:
-        """Run a read-only statement against committed data and return its rows."""
+        """Run a read-only Cypher query on committed data, and return each row as a list of values.
+
+        The query refers to an entry of `parameters` as `$name`.
+        """
         [rows] = await self._fetch_each([(statement, snapshot(parameters))])
         return rows
 

@@ -47,7 +47,7 @@ class LanceStore(PointStore):
     """A vector store backed by a LanceDB table in a local folder. Supports put, delete and check.
 
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array.
-    Several processes can use the table if they share one staging area; see `staging`.
+    Several processes can use the table if they all pass the same file or database as `staging`.
 
     Args:
         path: The folder of the database.
@@ -56,8 +56,8 @@ class LanceStore(PointStore):
         staging: A file path or a PostgreSQL URL, where the store keeps prepared changes until they
             are committed. See `StagedStore`.
         distance: The distance function by which `nearest` ranks its results.
-        columns: The names of the table's columns. The default is
-            `{"key": "id", "vector": "vector", "payload": "payload"}`.
+        columns: The names of the columns that hold each row's key, vector and payload. The default
+            is `{"key": "id", "vector": "vector", "payload": "payload"}`.
         keep_versions_seconds: LanceDB creates a new version of the table with each change. This is
             how long the store keeps an old version before it may delete it to free disk space. If
             the store has created the table, the default is 30 seconds. Otherwise it is 7 days.
@@ -107,16 +107,20 @@ class LanceStore(PointStore):
 
     @property
     def table(self) -> Any:
-        """The client's table object, for queries and indexes. None until the table exists."""
+        """LanceDB's own table object, or None if the table does not exist yet.
+
+        Use it to run queries and to create indexes.
+        """
         return self._table.open()
 
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return VectorOperations(add)
 
@@ -136,7 +140,10 @@ class LanceStore(PointStore):
         return self._table.read(query, {})
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all rows. `prefix` is ignored."""
+        """Yield every key in the LanceDB table, whether or not it starts with `prefix`.
+
+        This generator blocks. In async code, use `list_keys` instead.
+        """
 
         def query(table: Any) -> Any:
             self._layout(table)
@@ -166,7 +173,10 @@ class LanceStore(PointStore):
     # ---- writes -------------------------------------------------------------------------------
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write several rows in batches. If a row exists, its other columns keep their values.
+        """Write several vectors to the LanceDB table immediately, in batches.
+
+        `values` maps each key to a dict with its "vector" and "payload". If a key already has a
+        row, the columns that the store does not write keep their values.
 
         This bypasses transactions. In application code, use `tx.on(store).put` instead.
         """
@@ -199,10 +209,10 @@ class LanceStore(PointStore):
     # ---- checks before the vote ---------------------------------------------------------------
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the table cannot hold these vectors and payloads, individually or together.
+        """Raise if the LanceDB table cannot hold the values that a transaction wants to write.
 
-        The store calls this with all the values that a transaction puts, before it votes. If this
-        method rejects them, the transaction is aborted.
+        The store calls this while it prepares a transaction. `values` maps the key of each `put` to
+        its value. If a value or the batch as a whole is rejected, the transaction is aborted.
         """
         points = _checked_points(values)
         if points and self.table is None:
@@ -236,7 +246,9 @@ class LanceStore(PointStore):
         *,
         among: Collection[str] | None = None,
     ) -> list[Match]:
-        """Search the committed rows, and return the nearest first. A lower score is nearer.
+        """Return the committed vectors that are nearest to `vector`, nearest first.
+
+        Each match's `score` is its distance from `vector`, so a lower score is a better match.
 
         Args:
             vector: The query vector.

@@ -19,25 +19,31 @@ class PointStore(StagedStore):
     _creates_collection = False
 
     def read(self, key: str) -> Any:
-        """Return the vector and payload of a key, or None if the key does not exist."""
+        """Return a dict with the "vector" and "payload" of a key, or None if there is no such key.
+
+        This call blocks. In async code, use `await store.get(key)` instead.
+        """
         return self._read_each([key]).get(key)
 
     def write(self, key: str, value: Any) -> None:
-        """Write the vector and payload of a key.
+        """Store `value`, a dict with a "vector" and a "payload", under `key` immediately.
 
         This bypasses transactions. In application code, use `tx.on(store).put` instead.
         """
         self.write_many({key: value})
 
     def delete(self, key: str) -> None:
-        """Delete the vector and payload of a key.
+        """Immediately delete the vector and the payload that are stored under `key`.
 
         This bypasses transactions. In application code, use `tx.on(store).delete` instead.
         """
         self._delete_each([key])
 
     def check_value(self, key: str, value: Any) -> None:
-        """Raise if the store would reject this value, as it does a vector of the wrong length."""
+        """Raise an exception if the store could not write `value` under `key`.
+
+        For example, a vector with the wrong number of dimensions is rejected.
+        """
         self.check_many({key: value})
 
     def _collection_id(self) -> str | None:

@@ -150,10 +150,11 @@ class QdrantStore(PointStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> VectorOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return VectorOperations(add)
 
@@ -200,7 +201,9 @@ class QdrantStore(PointStore):
         }
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Write several points to Qdrant, a few hundred per request.
+        """Write several vectors to Qdrant immediately, a few hundred per request.
+
+        `values` maps each key to a dict with its "vector" and "payload".
 
         This bypasses transactions. In application code, use `tx.on(store).put` instead.
         """
@@ -238,10 +241,10 @@ class QdrantStore(PointStore):
         self._check_completed(done)
 
     def check_many(self, values: dict[str, Any]) -> None:
-        """Raise if the server would reject these points, individually or together.
+        """Raise if Qdrant would reject the vectors and payloads that a transaction wants to write.
 
-        The store calls this while it prepares a transaction, with the values of all the
-        transaction's `put` operations. If this method rejects them, the transaction is aborted.
+        The store calls this while it prepares a transaction. `values` maps the key of each `put` to
+        its value. If a value or the batch as a whole is rejected, the transaction is aborted.
         """
         collection = self._read_collection()
         largest = 0
@@ -303,7 +306,10 @@ class QdrantStore(PointStore):
         self._accepted_bytes = size
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of all points. `prefix` is ignored."""
+        """Yield every key in the Qdrant collection, whether or not it starts with `prefix`.
+
+        This generator blocks. In async code, use `list_keys` instead.
+        """
         offset = None
         while True:
             with self._client_lock:
@@ -319,7 +325,10 @@ class QdrantStore(PointStore):
                 return
 
     def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select data that `CoordinationService.protect` saves, and restores if your block fails.
+        """Select vectors to pass to `CoordinationService.protect`.
+
+        `protect` saves a copy of the selected vectors, and restores them if the code in its `with`
+        block fails.
 
         `where` selects the vectors by their payload. Give one value or a list of values for a
         field, as in `{"by": "ann", "year": [2030, 2031]}`.
@@ -417,7 +426,7 @@ class QdrantStore(PointStore):
         *,
         among: Collection[str] | None = None,
     ) -> list[Match]:
-        """Search the committed points and return the nearest ones first.
+        """Return the committed vectors that are nearest to `vector`, nearest first.
 
         Args:
             vector: The query vector. To search with a sparse vector, pass a `SparseVector`, or a

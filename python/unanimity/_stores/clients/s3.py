@@ -110,25 +110,29 @@ class S3Store(StagedStore):
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ObjectOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return ObjectOperations(add)
 
     def read(self, key: str) -> Any:
-        """Return the content of an object as bytes, or None if it does not exist."""
+        """Download the object `key` as bytes, or return None if it does not exist.
+
+        This call blocks. In async code, use `await store.get(key)` instead.
+        """
         found = self._response_or_none(self.client.get_object, key)
         return None if found is None else found["Body"].read()
 
     async def get_text(self, key: str, encoding: str = "utf-8") -> str | None:
-        """Return a committed object as text, or None if it does not exist."""
+        """Download the object `key` as text, or return None if it does not exist."""
         content = await self.get(key)
         return None if content is None else content.decode(encoding)
 
     def write(self, key: str, value: dict[str, Any]) -> None:
-        """Make a prepared object visible by completing its multipart upload.
+        """Complete the upload that a transaction has prepared for `key`, so the object appears.
 
         The store calls this when it commits. In application code, use `tx.on(store).put` instead.
         """
@@ -164,7 +168,7 @@ class S3Store(StagedStore):
         return Copy(self.client, self._bucket, self._prefix, value["mark"])
 
     def delete(self, key: str) -> None:
-        """Delete an object.
+        """Delete the object `key` from the bucket immediately.
 
         This bypasses transactions. In application code, use `tx.on(store).delete` instead.
         """
@@ -196,11 +200,17 @@ class S3Store(StagedStore):
         return not answer.get("Errors")
 
     def write_many(self, values: dict[str, Any]) -> None:
-        """Call `write` for several prepared objects concurrently."""
+        """Complete the uploads that a transaction has prepared for several keys, concurrently.
+
+        The store calls this when it commits. In application code, use `tx.on(store).put` instead.
+        """
         _map_concurrently(lambda key: self.write(key, values[key]), list(values))
 
     def read_keys(self, prefix: str) -> Iterator[str]:
-        """Yield the keys that start with `prefix`."""
+        """Yield the keys of the store's objects that start with `prefix`.
+
+        This generator blocks. In async code, use `list_keys` instead.
+        """
         pages = self.client.get_paginator("list_objects_v2")
         for page in pages.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
             for one in page.get("Contents", []):

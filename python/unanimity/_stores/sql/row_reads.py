@@ -36,10 +36,11 @@ class ReadsRows:
     async def fetch_typed(
         self, statement: str, parameters: Sequence[Any] = ()
     ) -> list[dict[str, Any]]:
-        """Like `fetch`, but converts values to Python types such as `datetime` and `Decimal`.
+        """Run a query on committed data, and return a dict of typed Python values for each row.
 
-        The conversion is based on the column type. A value that the Python type cannot represent,
-        such as PostgreSQL's date `infinity`, stays a str.
+        It takes the same arguments as `fetch`. Where `fetch` returns strings, this method returns
+        types such as `datetime` and `Decimal`, according to each column's type. A value that the
+        Python type cannot represent, such as PostgreSQL's date `infinity`, stays a str.
         """
         return await self._fetch(statement, parameters, typed_rows)
 

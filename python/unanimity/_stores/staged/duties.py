@@ -157,7 +157,7 @@ class StagedDuties(IStorageStore):
             self._delete_markers(ids)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Save the operations without applying them, lock their keys, and vote on the commit.
+        """Save a transaction's operations without applying them, lock their keys, and vote.
 
         The service calls this in the first phase of a two-phase commit. The returned vote is
         "COMMIT" if the store promises that it can commit, or "ABORT" if it rejects the transaction.
@@ -165,22 +165,35 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._prepare, request)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
-        """Write the transaction's prepared changes to the store."""
+        """Apply the changes that `prepare_transaction` has saved for this transaction id.
+
+        The service calls this in the second phase of a two-phase commit, once it has decided to
+        commit.
+        """
         return await in_thread(self._commit, transaction_id)
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
-        """Discard the transaction's prepared changes."""
+        """Discard the changes that `prepare_transaction` has saved for this transaction id.
+
+        The service calls this to roll back a two-phase commit.
+        """
         return await in_thread(self._abort, transaction_id)
 
     async def list_prepared_transactions(self) -> list[str]:
-        """List the ids of prepared transactions that are neither committed nor aborted."""
+        """List the ids of the transactions that this store has prepared but not yet finished.
+
+        A transaction is listed from `prepare_transaction` until it is committed or aborted. After a
+        crash, the service uses the list to find the transactions that it must still commit or
+        abort.
+        """
         return await in_thread(self._staging.prepared)
 
     async def forget_transactions(self, transaction_ids: list[str]) -> None:
-        """Delete the store's records of these finished transactions, whose ids may then be reused.
+        """Delete the store's bookkeeping about the finished transactions with these ids.
 
-        The service calls this just before it removes the transactions from its journal. Your data
-        is not affected.
+        The service calls this just before it removes the transactions from its journal. The ids can
+        then be used for new transactions. The data that the transactions have written is not
+        affected.
         """
         await in_thread(self._staging.forget, transaction_ids)
 
@@ -206,7 +219,7 @@ class StagedDuties(IStorageStore):
         return await in_thread(self._compensate, request)
 
     async def settle_held(self, transaction_id: str, outcome: str) -> None:
-        """Retry or discard the changes that the store rejected after the decision to commit.
+        """Retry or discard a transaction's changes that the store rejected during the commit.
 
         A server can reject a write even though the store has voted to commit it, for example
         because a limit was lowered in the meantime. The store keeps such a change until an operator
@@ -228,7 +241,7 @@ class StagedDuties(IStorageStore):
             )
 
     async def close(self) -> None:
-        """Close files and connections. Prepared transactions stay prepared.
+        """Close the store's files and connections, without aborting its prepared transactions.
 
         If you use the store again, it reopens its files and connections.
         """

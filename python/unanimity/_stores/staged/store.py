@@ -22,8 +22,9 @@ from .sqlite_area import TextStaging
 class StagedStore(StagedDuties):
     """A base class that adds transactions to a simple key-value store.
 
-    Implement `read`, `write` and `delete`. Synchronous methods run in threads, and async ones on
-    the service's event loop. They may be called concurrently for different keys.
+    Subclass it, and implement `read`, `write` and `delete` with your database's client. If these
+    methods are synchronous, they run in threads. If they are async, they run on the service's event
+    loop. They may be called concurrently for different keys.
 
     Change the store's data only through transactions. If other code writes to it directly, this
     class cannot detect or prevent a conflict with a transaction. Each key's change is visible as
@@ -79,26 +80,38 @@ class StagedStore(StagedDuties):
 
     @abstractmethod
     def read(self, key: str) -> Any:
-        """Return the value of a key, or None if there is none."""
+        """Read a key's value from your database, or return None if the key does not exist.
+
+        Every subclass must implement this method. `get` and `check` operations use it.
+        """
 
     @abstractmethod
     def write(self, key: str, value: Any) -> Any:
-        """Durably set the value of a key. Must be idempotent."""
+        """Write a key's value to your database, and return only when the write is durable.
+
+        Every subclass must implement this method, which applies a `put` operation. The same call
+        can be repeated after a crash, so it must be idempotent.
+        """
 
     @abstractmethod
     def delete(self, key: str) -> Any:
-        """Durably delete a key. Must succeed even if the key does not exist."""
+        """Delete a key from your database, and return only when the deletion is durable.
+
+        Every subclass must implement this method, which applies a `delete` operation. It must
+        succeed even if the key does not exist.
+        """
 
     def write_many(self, values: dict[str, Any]) -> Any:
-        """Durably set the values of several keys. Must be idempotent.
+        """Write each key and value in `values` to your database, durably and idempotently.
 
-        By default, this calls `write` for each key. Override it if the store has a batch operation.
+        By default, this calls `write` for each key. Override it if your database can write several
+        keys in one request.
         """
         for key, value in values.items():
             completed(self.write(key, value))
 
     def read_keys(self, prefix: str) -> Keys:
-        """Yield the keys that have a value, in any order. Duplicates are allowed.
+        """Yield the keys that exist in your database, in any order. A key may be yielded twice.
 
         Implement this if you use the store with `CoordinationService.compare`, or with another
         feature that must list its keys, such as a `Memory`. Write it as a generator that fetches
@@ -111,7 +124,7 @@ class StagedStore(StagedDuties):
         )
 
     def check_value(self, key: str, value: Any) -> Any:
-        """Raise ValueError if `write` would not accept this value.
+        """Validate the value of a `put` before the commit, and raise ValueError if it is invalid.
 
         Override this in a custom `StagedStore`, so that an invalid value aborts its transaction
         before any store has committed. Otherwise only `write` can detect the value, and by then the
@@ -123,11 +136,12 @@ class StagedStore(StagedDuties):
         """
 
     def check_many(self, values: dict[str, Any]) -> Any:
-        """Raise ValueError if `write_many` would reject these values, individually or together.
+        """Raise ValueError if the values of a transaction's `put` operations cannot be written.
 
-        A custom `StagedStore` calls this once while it prepares a transaction, with the values of
-        all the puts. By default, it calls `check_value` for each key. Override it if your server
-        can check all the values in one request.
+        A custom `StagedStore` calls this once while it prepares a transaction. `values` maps each
+        key to its new value. Raise if `write_many` would reject one of the values, or the batch as
+        a whole. By default, `check_many` calls `check_value` for each key. Override `check_many` if
+        your server can check all the values in one request.
 
         `S3Store` does not call this method, because it checks each value while it prepares the
         upload.
@@ -160,10 +174,11 @@ class StagedStore(StagedDuties):
         completed(self.load_staging())
 
     def operations_for(self, add: AddOperation) -> KeyValueOperations:
-        """Return an object with a method for each type of operation that this store supports.
+        """Return the object whose methods add this store's operations to a transaction.
 
-        You do not call this yourself. Inside `async with service.transaction() as tx`, call
-        `tx.on(store)`, which calls this method and returns the object.
+        You do not call `operations_for` yourself. To get the object, call `tx.on(store)` inside
+        `async with service.transaction() as tx`. It has one method for each type of operation that
+        this store supports.
         """
         return KeyValueOperations(add)
 
@@ -172,10 +187,11 @@ class StagedStore(StagedDuties):
         return await (self.read(key) if is_async(self.read) else in_thread(self.read, key))
 
     def list_keys(self, prefix: str = "") -> AsyncIterator[list[str]]:
-        """Yield lists of the store's keys.
+        """Yield the store's committed keys in batches, each of which is a list.
 
-        The keys come from `read_keys(prefix)`. Some stores ignore `prefix`, so the lists can
-        include keys that do not start with it.
+        `S3Store` yields only the keys that start with `prefix`. `QdrantStore`, `ChromaStore` and
+        `LanceStore` ignore `prefix`, and yield all keys. A custom store yields whatever its
+        `read_keys(prefix)` does.
         """
         return pages_of(self.read_keys(prefix))
 

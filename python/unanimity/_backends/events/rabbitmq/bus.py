@@ -52,8 +52,8 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     (see `partitions`) has the same "event_id".
 
     Args:
-        url: "amqp://user:password@host:5672/vhost". Use "amqps://" for TLS, and separate several
-            URLs with commas.
+        url: The server's address, as in "amqp://user:password@host:5672/vhost". Use "amqps://" for
+            TLS, and separate several URLs with commas.
         exchange: The name of the topic exchange that events are published to.
         partitions: The number of partitions that events are spread over. Events that have the same
             value under their "stream" key go to the same partition. Processes that subscribe with
@@ -103,11 +103,17 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Connect, and create any missing exchange or queues. You can call this more than once."""
+        """Connect to RabbitMQ, and create the bus's exchange and queues if they are missing.
+
+        You can call this more than once.
+        """
         await self._run(self._server.link)
 
     async def close(self) -> None:
-        """End all subscriptions of this bus, and wait for running handlers to finish."""
+        """Close the bus: end its subscriptions, and wait for running handlers to finish.
+
+        You cannot use the bus object again afterwards.
+        """
         for redriver in self._redrivers.copy():
             redriver.stop()
         was_closed, self._closed = self._closed, True
@@ -142,8 +148,10 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     async def publish_event(self, event: dict[str, Any]) -> None:
         """Publish an event, and return once the server has confirmed it.
 
-        Handlers receive a copy of the event. If the event has no "event_id" key, the bus adds one
-        to that copy. If this call is cancelled, the event may or may not have been published.
+        `event` is a dict with a string under the key "type", which selects the handlers that
+        receive it. Handlers receive a copy of the event. If the event has no "event_id" key, the
+        bus adds one to that copy. If this call is cancelled, the event may or may not have been
+        published.
         """
         message = self._message_of(traced_event(event))
         await self._run(self._server.publish, message, self._timeout_seconds)
@@ -222,7 +230,10 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         return True
 
     async def parked(self, limit: int = 1000) -> list[ParkedEvent]:
-        """List the parked events, whose handlers failed on every attempt, oldest first."""
+        """List the events that the bus has parked (set aside) because their handler kept failing.
+
+        Returns at most `limit` events, oldest first. To retry one, call `redrive`.
+        """
         most = checked_count(limit, "limit")
         parked: list[ParkedEvent] = await self._run(self._parked.oldest, most)
         return parked
