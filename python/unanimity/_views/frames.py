@@ -96,11 +96,11 @@ class Framed:
         raise NotImplementedError
 
     def to_pandas(self) -> Any:
-        """Return a DataFrame with one row per item. Requires pandas."""
+        """Convert this list to a pandas DataFrame, with one row per item. Requires pandas."""
         return to_pandas(*self._frame())
 
     def to_arrow(self) -> Any:
-        """Return a pyarrow Table with one row per item. Requires pyarrow."""
+        """Convert this list to a pyarrow Table, with one row per item. Requires pyarrow."""
         return to_arrow(*self._frame())
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> Any:

@@ -23,25 +23,37 @@ class Viewed:
         raise NotImplementedError
 
     def to_text(self) -> str:
-        """Return a text representation for a terminal."""
+        """Format this object as human-readable text, for example to print it in a terminal."""
         from .text import text_of
 
         return text_of(self._view())
 
     def to_dict(self) -> Any:
-        """Return the content as plain, JSON-serializable data."""
+        """Convert this object to plain dicts, lists and values that `json.dumps` accepts.
+
+        Times become ISO 8601 strings, and durations become numbers of seconds.
+        """
         from .data import as_plain
 
         return as_plain(self._view().data)
 
     def to_json(self, indent: int | None = None) -> str:
-        """Return the content as a JSON document. Times are ISO 8601 in UTC."""
+        """Serialize this object as a JSON string, with the same data that `to_dict` returns.
+
+        Times are written as ISO 8601 strings in UTC. To get indented output, pass the number of
+        spaces per level as `indent`. Output of more than about a million characters is never
+        indented.
+        """
         from .data import as_json
 
         return as_json(self._view().data, indent)
 
     def to_html(self) -> str:
-        """Return a single HTML element, without scripts or external resources."""
+        """Format this object as HTML that you can embed in a web page.
+
+        The returned string is a single HTML element. It contains no scripts, and loads no external
+        resources.
+        """
         from .html import html_of
 
         return html_of(self._view())
@@ -63,11 +75,15 @@ class ViewedList(list[_Item], Viewed):
         return View("", self._each("to_dict"), ())
 
     def to_text(self) -> str:
-        """Return a text representation for a terminal."""
+        """Format this object as human-readable text, for example to print it in a terminal."""
         return "\n\n\n".join(self._each("to_text")) or "none"
 
     def to_html(self) -> str:
-        """Return a single HTML element, without scripts or external resources."""
+        """Format this object as HTML that you can embed in a web page.
+
+        The returned string is a single HTML element. It contains no scripts, and loads no external
+        resources.
+        """
         return f"<div>{'<hr>'.join(self._each('to_html')) or 'none'}</div>"
 
 
@@ -86,7 +102,10 @@ class Drawn(Printed):
     __slots__ = ()
 
     def to_svg(self) -> str:
-        """Return an SVG document, without scripts or external resources."""
+        """Draw this object as a diagram, and return the diagram as an SVG string.
+
+        The SVG contains no scripts, and loads no external resources.
+        """
         from .svg import svg_of
 
         drawn = svg_of(self._view())
