@@ -31,10 +31,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ConfigProblem:
-    """A single problem in a configuration. `str()` formats it as one line.
+    """One mistake in a configuration, from `ConfigError.problems`. `str()` formats it as a line.
 
-    `where` is the file name, "mapping", "argument", or the name of an environment variable. `line`
-    starts at 1, and is None if the source has no lines.
+    Attributes:
+        where: Where the mistake is: the file name, "mapping", "argument", or the name of an
+            environment variable.
+        line: The line of the file that has the mistake, starting at 1, or None if the source has no
+            lines.
+        key: The name of the setting that has the mistake.
+        message: What is wrong with the setting, such as "is unknown".
+        hint: How to fix the mistake.
+        text: The complete description, which combines the location, `message` and `hint`.
 
     Examples:
         >>> try:
@@ -64,6 +71,12 @@ class UnanimityError(Exception):
 
     `code` is a stable string that identifies the cause, and `retryable` says whether trying again
     can help. `hint`, if it is not None, says what to do.
+
+    Attributes:
+        default_code: The `code` that an error of this class has unless it is raised with another
+            one.
+        default_retryable: Whether trying again can help after an error of this class, by default.
+            For a particular error, read its `retryable` attribute.
 
     Examples:
         >>> try:
@@ -167,7 +180,7 @@ class InvalidUse(InvalidRequest, RuntimeError):
 
 
 class ServiceClosed(UnanimityError):
-    """The service has been closed. Create a new one.
+    """A `CoordinationService` was used after it had been closed. Create a new service.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -241,7 +254,7 @@ class Permanent(UnanimityError):
 
 
 class LockError(UnanimityError):
-    """A lock was not granted, or was lost.
+    """The base class of the errors for a lock that was not granted, or was lost while held.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -301,7 +314,10 @@ class DeadlockDetected(LockError):
     default_code = "lock.deadlock"
     default_retryable = True
     deadlock_cycle: list[str] | None = None
-    """The requesters in the cycle. Each was waiting for the next, and the last for the first."""
+    """The ids of the lock requesters that were deadlocked.
+
+    Each was waiting for the next one in the list, and the last for the first.
+    """
 
 
 class LockLost(LockError):
@@ -309,6 +325,10 @@ class LockLost(LockError):
 
     This happens, for example, if the lock's lease expires, or if the process cannot reach the lock
     server. Someone else may have acquired the lock since then.
+
+    Attributes:
+        lock_id: The `lock_id` of the `ActiveLock` that was lost, or None if the error does not
+            identify it.
 
     Examples:
         >>> import asyncio
@@ -500,9 +520,11 @@ class TransactionInDoubt(TransactionError):
 class DraftOutdated(UnanimityError):
     """A draft was not applied, because data that it relies on has changed.
 
-    A draft is a set of changes that is applied only after a person has approved it. `keys` lists
-    the data that has changed since the draft was created, as (store, key) pairs. No store was
+    A draft is a set of changes that is applied only after a person has approved it. No store was
     changed. Create a new draft from the current data.
+
+    Attributes:
+        keys: The data that has changed since the draft was created, as (store, key) pairs.
 
     Examples:
         >>> DraftOutdated().code
@@ -516,8 +538,11 @@ class DraftOutdated(UnanimityError):
 class RevertConflict(UnanimityError):
     """A change could not be reverted, because some of its data was changed again later.
 
-    `keys` lists the data that was changed again, as (store, key) pairs. No part of the change was
-    reverted. Revert the later changes first, and then try again.
+    No part of the change was reverted. Revert the later changes first, and then try again.
+
+    Attributes:
+        keys: The data that was changed again after the change that you tried to revert, as (store,
+            key) pairs.
 
     Examples:
         >>> RevertConflict().code
@@ -529,7 +554,9 @@ class RevertConflict(UnanimityError):
 
 
 class InternalError(UnanimityError):
-    """A bug in this package. Data on disk is safe. Please report it.
+    """The call failed because of a bug in unanimity. Please report the bug.
+
+    Your data on disk is safe.
 
     Examples:
         >>> issubclass(InternalError, UnanimityError)

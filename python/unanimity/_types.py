@@ -118,7 +118,7 @@ class LockType(Enum):
 
 
 class Outcome(Enum):
-    """The outcome of a coordination, summarized in one word.
+    """How a coordination ended, such as `COMMITTED` or `ABORTED`, or `UNKNOWN` if not known yet.
 
     Attributes:
         COMMITTED: The coordination has committed.
@@ -126,7 +126,7 @@ class Outcome(Enum):
         UNKNOWN: The coordination is still running, or its decision is not known yet.
         HEURISTIC: A store did not follow the decision to commit or abort, so an operator must
             resolve the coordination.
-        REFUSED: The request was rejected.
+        REFUSED: The request was rejected, for example because it was invalid.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -199,7 +199,8 @@ class CoordinationRequest:
     Attributes:
         coordination_id: Identifies the request, in at most 128 characters. Repeating a request
             returns its first result. A different request with the same id is rejected.
-        coordination_type: The protocol to use.
+        coordination_type: The protocol that applies the operations, such as two-phase commit or a
+            saga.
         participating_stores: The names of the stores that take part, as in the service's `stores`.
         operations: The changes to make. Each is a dict whose "store" names a participating store.
             The other keys depend on that store, such as "type", "key" and "value".
@@ -303,7 +304,7 @@ class CoordinationResult(Viewed):
 
     @property
     def outcome(self) -> Outcome:
-        """The outcome, summarized in one word."""
+        """How the coordination ended, such as `Outcome.COMMITTED`, or `UNKNOWN` if not known."""
         if self.success:
             return Outcome.COMMITTED
         if self.final_state is TransactionState.FAILED:
@@ -420,7 +421,7 @@ _ERRORS = {
 
 @dataclass
 class CoordinationContext:
-    """Describes a running coordination.
+    """The request and state of a running coordination, from `service.active_coordinations`.
 
     Attributes:
         coordination_id: The id of the request.

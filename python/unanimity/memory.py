@@ -77,11 +77,25 @@ _FORGET_BATCH = 1000
 
 @dataclass(frozen=True)
 class Fact:
-    """A stored fact. In search results, `similarity` measures how well it matches the query.
+    """One entry of a `Memory`: its text, id and metadata, as `get` and `recall` return them.
 
     In a search by embedding, `score` is the value that the vector store reports. That may be a
     distance, for which lower is better. In a keyword or hybrid search, `score` is computed from the
     fact's rank by keywords and its rank by embedding, if any, and higher is better.
+
+    Attributes:
+        id: The fact's unique id.
+        text: The fact's text. It is None if the memory keeps text in files, and the fact's file is
+            missing.
+        metadata: The metadata that you stored with the fact.
+        subject: The person whom the fact is about or belongs to, or None if you named none.
+        score: In a search result, a measure of how well the fact matches the query. Its scale
+            depends on the kind of search and on the vector store. For a fixed scale, use
+            `similarity`.
+        entities: The names of the people or things that you passed as the fact's `entities`.
+        relations: The relations that the fact states, such as ("Ann", "works at", "Acme").
+        derived_from: What the fact is based on: the ids of other facts, or the `source` of
+            documents.
 
     Examples:
         >>> from unanimity.memory import Fact
@@ -100,9 +114,15 @@ class Fact:
     is_stale: bool = field(default=False, repr=False)
     """Whether a source in `derived_from` was changed or deleted after this fact was derived."""
     hops: int = field(default=0, repr=False)
-    """In `recall`: 0 for a direct match, 1 if the fact shares an entity with a match, etc."""
+    """How many links away from a direct match `recall(hops=...)` found this fact.
+
+    It is 0 for a direct match, 1 if the fact shares an entity with a direct match, and so on.
+    """
     similarity: float | None = field(default=None, repr=False, compare=False)
-    """In a search with an embedding, the cosine similarity: from -1 to 1, and higher is better."""
+    """The cosine similarity of the fact to the query, in a search with an embedding.
+
+    It ranges from -1 to 1, and a higher value means a better match.
+    """
 
     def __repr__(self) -> str:
         names = [it.name for it in fields(self) if it.repr or getattr(self, it.name)]
@@ -206,11 +226,17 @@ class Memory(AsyncResource):
     # ---- lifecycle ------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the service, and create the memory's tables if necessary. Idempotent."""
+        """Start the memory's `CoordinationService`, and create the memory's tables if necessary.
+
+        It is safe to call this method more than once.
+        """
         await self._stores.start()
 
     async def close(self) -> None:
-        """Close the service, if the memory created it."""
+        """Close the `CoordinationService` that the memory created for its transactions.
+
+        If you passed your own `service` to the constructor, this method does nothing.
+        """
         if self._owns_service:
             await self.service.close()
 
@@ -377,7 +403,11 @@ class Memory(AsyncResource):
         await self._editor.delete(id, tx)
 
     async def forget_expired(self) -> int:
-        """Delete the expired facts, and return their number. Call this periodically."""
+        """Delete the expired facts, and return their number. Call this periodically.
+
+        A fact expires at the time in its metadata, under the key that you passed as `expiry` when
+        you created the memory.
+        """
         await self.start()
 
         async def make(id: str, fact: dict[str, Any] | None) -> Edit | None:
@@ -422,7 +452,7 @@ class Memory(AsyncResource):
         return await self._editor.put_document(source, subject, facts, tx)
 
     async def documents(self) -> list[str]:
-        """Return the sources of all documents, sorted by name."""
+        """Return the `source` of each document that you stored with `put_document`, sorted."""
         await self.start()
         return await sources_of(self._stores.rows)
 
@@ -473,7 +503,11 @@ class Memory(AsyncResource):
         )
 
     async def history(self, id: str) -> list[FactVersion]:
-        """Return a fact's versions, oldest first. `forget` deletes a fact's versions too."""
+        """Return the current and earlier versions of the fact with this id, oldest first.
+
+        The memory must have been created with `history=True`, or the call raises `InvalidRequest`.
+        If you delete a fact with `forget`, its versions are deleted too.
+        """
         check_id(id)
         if self._stores.history is None:
             raise InvalidRequest(
@@ -566,7 +600,7 @@ class Memory(AsyncResource):
         limit: int = 20,
         before: str | None = None,
     ) -> list[MemoryChange]:
-        """List the changes that can be passed to `revert`, newest first.
+        """List the recorded changes to the memory's facts, newest first. `revert` can undo them.
 
         The memory must have been created with `history=True`.
 
@@ -584,7 +618,9 @@ class Memory(AsyncResource):
 
     @noted_by(_note_call)
     async def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
-        """Undo a change in all stores.
+        """Undo an earlier change to the memory's facts, in all of its stores.
+
+        `change` is a `MemoryChange` that the `changes` method has returned, or its id.
 
         If a fact that the change affected has been changed again since then, the call raises
         `RevertConflict`, and undoes nothing. In that case, revert the later change first. For `tx`,
@@ -594,10 +630,12 @@ class Memory(AsyncResource):
         await self._editor.revert(id, tx)
 
     async def prune_changes(self, *, before: datetime) -> int:
-        """Delete the records of the changes made before a time, and return how many there were.
+        """Remove the changes made before `before` from the change log, and return their number.
 
-        Those changes can then no longer be reverted. The records hold the old text of facts, even
-        of forgotten ones, so this also deletes that text.
+        The change log holds the records that the `changes` method lists and that `revert` uses.
+
+        The removed changes can no longer be reverted. Their records hold the old text of facts,
+        even of forgotten ones, so this also deletes that text.
         """
         log, time = log_of(self._stores), sortable_time(checked_time(before, "before"))
         await self.start()
@@ -645,7 +683,9 @@ class Memory(AsyncResource):
         checked: Collection[str] = (),
         confirmed: Collection[str] = (),
     ) -> Erasure:
-        """Delete everything that belongs to a subject. See `CoordinationService.erase`.
+        """Delete all data about one person, the `subject` of facts, and return a receipt.
+
+        For the receipt, and for `checked` and `confirmed`, see `CoordinationService.erase`.
 
         If any process that uses this journal is changing the subject's facts, the call waits for
         that change to finish, and also deletes the data that the change has written. Two kinds of

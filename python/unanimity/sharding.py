@@ -44,10 +44,12 @@ def shard_of(coordination_id: str, names: Iterable[str]) -> str:
 
 
 def shards_of(coordination_id: str, names: Iterable[str], count: int) -> list[str]:
-    """Return `count` shards for an id, for example to place replicas.
+    """Choose `count` of the shards in `names` for an id, for example to keep a copy in each.
 
-    The first is the shard that `shard_of` returns. Each later one is the shard that the id would
-    belong to if the earlier ones were removed.
+    A shard is one of several journals or clusters among which you divide work.
+
+    The first name in the result is the shard that `shard_of` returns. Each later one is the shard
+    that the id would belong to if the earlier ones were removed.
 
     Raises:
         ValueError: There are fewer than `count` names, or `count` is less than 1.

@@ -28,13 +28,18 @@ ROOT = "coordination_service"
 
 @dataclass(frozen=True)
 class ConfigSetting:
-    """One setting, with its value and its source.
+    """One setting of a `CoordinationConfig`, with its value and where that value was set.
 
-    `shown` is the value with secrets masked. `where` is "default", "mapping", "argument", the path
-    of the YAML file, or the name of the environment variable that set the value.
-
-    A secret can be read from a separate file: for example, you can set `secret_file` instead of
-    `secret`. `through` is then the path of that separate file.
+    Attributes:
+        key: The setting's dotted name, such as "timeouts.prepare_phase_timeout_seconds".
+        value: The setting's value. Secrets are not masked in it.
+        shown: The setting's value with secrets masked, for display.
+        where: Where the value was set: "default", "mapping", "argument", the path of the YAML file,
+            or the name of an environment variable.
+        line: The line of the YAML file that sets the value, or None if the value is not from that
+            file.
+        through: The path of the separate file from which a secret was read, for example if you set
+            `secret_file` instead of `secret`. Otherwise None.
 
     Examples:
         >>> config = CoordinationConfig.from_mapping(
@@ -54,7 +59,7 @@ class ConfigSetting:
 
     @property
     def origin(self) -> str:
-        """A human-readable description of the source."""
+        """Where the value was set, as text for display, such as "config.yaml:12" or "default"."""
         origin = self.where if self.line is None else f"{self.where}:{self.line}"
         return origin if self.through is None else f"{origin}, in {self.through}"
 
@@ -166,7 +171,7 @@ class CoordinationConfig(ConfigSection, Viewed):
         environment: Mapping[str, str] | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> CoordinationConfig:
-        """Read the configuration from a mapping with the same structure as a file.
+        """Read the configuration from a mapping with the same structure as the YAML file.
 
         You can nest the settings under a top-level key `coordination_service`, or put them directly
         in the mapping. For the other arguments, see `from_yaml`.
@@ -188,7 +193,7 @@ class CoordinationConfig(ConfigSection, Viewed):
         return json_schema()
 
     def settings(self) -> tuple[ConfigSetting, ...]:
-        """Return all settings with their sources."""
+        """Return every setting as a `ConfigSetting`, which has its value and where it was set."""
         return self._settings
 
     def setting(self, key: str) -> ConfigSetting:

@@ -259,7 +259,7 @@ class ServiceReads:
         keys: Keys | None = None,
         timeout_seconds: float = 30,
     ) -> _Answer:
-        """Call a function that reads several stores, retrying until its view is consistent.
+        """Call a function that reads several stores, so that it sees only complete transactions.
 
         The returned result never reflects a partially committed transaction. The function may be
         called several times. If the function raises an exception while a transaction is committing,

@@ -91,7 +91,7 @@ class ServiceInspection:
         return await taken(await self._call_coordinator(Coordinator.history, chosen), make)
 
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
-        """Return the full journal record of a coordination, or None if it is unknown."""
+        """Return all that the journal records about a coordination, or None for an unknown id."""
         return await self._describe(coordination_id)
 
     async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
@@ -161,7 +161,9 @@ class ServiceInspection:
         since: datetime | None = None,
         limit: int = 1000,
     ) -> Latency:
-        """Return the p50, p90, p99 and maximum durations, by type and final state.
+        """Return statistics on how long coordinations took, by coordination type and final state.
+
+        Each row has the median (p50), the 90th and 99th percentiles, and the maximum duration.
 
         The figures cover the last `limit` coordinations that have finished in any process. `limit`
         can be at most 10,000. A duration is the time between a coordination's start and its end, as

@@ -16,12 +16,17 @@ _PARTS = ("store", "role", "operations")
 
 @dataclass(frozen=True)
 class StorePart:
-    """The role of one store in a plan.
+    """What one store would do in a request, as reported by `CoordinationService.explain`.
 
     `role` is "prepared", "only reads", "nothing to do" or "last resource". The last resource is a
     store that commits without preparing, after the other stores have prepared. The transaction
     commits if that store's commit succeeds. In a coordination that has no prepare phase, such as a
     saga, the role is "steps".
+
+    Attributes:
+        store: The name of the store.
+        role: How the store would take part in the request, such as "prepared" or "only reads".
+        operations: The number of the request's operations that are for this store.
 
     Examples:
         >>> request = CoordinationRequest(
@@ -43,7 +48,7 @@ class StorePart:
 
 @dataclass(frozen=True)
 class CoordinationPlan(Printed):
-    """Describes how a request would be run.
+    """Describes how a request would be run. `CoordinationService.explain` returns it.
 
     For a two-phase commit, `plan` is one of:
 
@@ -55,8 +60,13 @@ class CoordinationPlan(Printed):
 
     For a coordination that consists of steps, such as a saga, `plan` is the coordination type.
 
-    `locks` lists the locks that the request takes before it starts, such as "exclusive
-    payments/order-7". The request acquires either all of these locks or none of them.
+    Attributes:
+        coordination_id: The id of the request that the plan describes.
+        plan: The name of the procedure that the service would follow, such as "two_phase".
+        why: A human-readable explanation of why the service would choose this procedure.
+        stores: The role that each of the request's stores would have.
+        locks: The locks that the request would take before it starts, such as "exclusive
+            payments/order-7". The request acquires either all of these locks or none of them.
 
     Examples:
         >>> request = CoordinationRequest(

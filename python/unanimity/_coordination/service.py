@@ -276,7 +276,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     # ---- start and close -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the journal and the stores, and run recovery. This method is idempotent.
+        """Open the journal and the stores, and resume work that earlier processes left unfinished.
+
+        It is safe to call this method more than once.
 
         An earlier process may have died after it recorded the decision to commit or abort a
         transaction, but before the stores applied that decision. This method waits until the stores
@@ -287,7 +289,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         await self._ready()
 
     async def close(self, timeout: float | None = None) -> None:
-        """Take no new work, wait up to `timeout` seconds for running work, and close the service.
+        """Stop accepting work, wait up to `timeout` seconds for running work, and then close.
 
         `timeout` defaults to the setting `timeouts.drain_seconds`. Once it has passed, the service
         starts nothing more, and cancels the async functions that are still running.
@@ -726,7 +728,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             coordination_id: Identifies the transaction. If you repeat a block with the same id and
                 operations, the operations are not applied again, and `tx.result` is the earlier
                 result. Defaults to a new id.
-            coordination_type: The protocol to use.
+            coordination_type: The protocol that applies the operations, such as two-phase commit or
+                a saga.
             timeout_seconds: How long the transaction may take. Defaults to the setting
                 `timeouts.default_transaction_timeout_seconds`.
             consistency_level: "strong", "session" or "eventual", as in `CoordinationRequest`.
@@ -871,7 +874,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return ServiceLock(self, checked_text(name, "name"), mode, timeout_seconds)
 
     async def reset_fencing_tokens(self, *, timeout_seconds: float = 30) -> list[str]:
-        """Make the stores accept the tokens of a lock manager that is new, empty or restored.
+        """Make the stores accept writes again after the lock manager was replaced or lost data.
 
         Each lock has a fencing token, a number that increases with each grant. A store rejects a
         write whose token is lower than one that it has already seen. If you replace the lock
@@ -896,7 +899,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def wait_for(
         self, coordination_id: str, timeout: float | None = None
     ) -> CoordinationResult:
-        """Wait for a coordination to finish. Raises `asyncio.TimeoutError` after `timeout`.
+        """Wait for a coordination to finish, and return its result.
+
+        Raises `asyncio.TimeoutError` if it has not finished after `timeout` seconds.
 
         You can also wait for a request that you have written to a store's outbox table, even if the
         service has not started that request yet. If you have passed the id to the `retry` method,
@@ -955,7 +960,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         )
 
     async def recover(self) -> RecoveryReport:
-        """Finish the coordinations that this process or a dead process has left open.
+        """Finish or resume the coordinations that this process or a dead one has left open.
 
         Recovery also runs automatically when the service starts. The first time that you call this
         method, its report also lists the coordinations that were finished at startup.
@@ -1000,7 +1005,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return await self._call_coordinator(Coordinator.resolve, coordination_id, outcome, reason)
 
     async def dead_letters(self) -> list[DeadLetter]:
-        """List the parked steps, which have exhausted their retries and need manual action."""
+        """List the parked steps: those that have used up their retries and wait for an operator.
+
+        After you have fixed the cause of a step's failure, call `redrive` to retry the step.
+        """
         from .._observe.history.steps import DeadLetter
 
         return await self._dead_letter_rows(DeadLetter.from_engine)
@@ -1084,7 +1092,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     # ---- inspection ----------------------------------------------------------------------------
 
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
-        """Return a coordination's current state or final result, or None if it is unknown.
+        """Return a coordination's current state or final result, or None if the id is unknown.
 
         If you have passed this id to the `retry` method, which can make several attempts, the
         result is the status of the latest attempt.
@@ -1101,9 +1109,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     @property
     def active_coordinations(self) -> dict[str, CoordinationContext]:
-        """The coordinations that callers of this service are waiting for, by id.
+        """The coordinations that callers of this service are waiting for, keyed by their ids.
 
-        Each access returns a snapshot.
+        Each access returns a new dict, which is not updated as the coordinations progress.
         """
         waiting, coordinator = dict(self._in_flight), self._coordinator
         states = coordinator.states(list(waiting)) if waiting and coordinator is not None else {}

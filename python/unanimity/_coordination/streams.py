@@ -55,7 +55,10 @@ class EventStreams(ServiceInspection):
     async def read_stream(
         self, stream_id: str, from_version: int = 0, limit: int = 1000
     ) -> list[Event]:
-        """Return the events of one stream in order, starting at `from_version`.
+        """Return up to `limit` events of an event stream in order, starting at `from_version`.
+
+        A stream holds the events that `EVENT_SOURCING` requests have appended for one thing, such
+        as an account. An event's version is its number within the stream, starting at 1.
 
         The read sees every event that was appended before the call, by any process that shares the
         journal.
@@ -65,14 +68,21 @@ class EventStreams(ServiceInspection):
         return await self._read_events(Streams.read, stream_id, first, most)
 
     async def stream_version(self, stream_id: str) -> int:
-        """Return the version of a stream's last event, or 0 if the stream does not exist."""
+        """Return the version of an event stream's last event, or 0 if the stream does not exist.
+
+        An event's version is its number within its stream, starting at 1.
+        """
         checked_text(stream_id, "stream_id")
         return await self._call_coordinator(Streams.version, stream_id)
 
     async def subscribe_events(
         self, from_position: int = 0, stream_id: str | None = None
     ) -> AsyncIterator[Event]:
-        """Iterate over the events after `from_position`, and keep waiting for new ones.
+        """Iterate over the events that `EVENT_SOURCING` requests append, and wait for new ones.
+
+        The iterator yields the events whose `global_position`, which is their number across all
+        streams, is greater than `from_position`. To receive only one stream's events, pass
+        `stream_id`.
 
         To resume after a restart, pass the `global_position` of the last event that you handled.
         Events from this process arrive immediately, and events from other processes within a tenth
@@ -151,7 +161,9 @@ class EventStreams(ServiceInspection):
         return [ProjectionRecord(*row) for row in rows]
 
     async def rebuild_projection(self, store_name: str) -> int:
-        """Replay all events to a store, starting from the first one.
+        """Pass all recorded events to a store's `apply_event` again, starting from the first one.
+
+        Use this to rebuild a projection, which is a store that derives its data from events.
 
         Waits until the store has applied every event that existed at the time of the call, and
         returns the position of the last one. The call does not delete the store's old data. Clear

@@ -27,7 +27,7 @@ class AuditedService(ServiceCore):
     """The locations of the ids in the stores, and the name of the subject column."""
 
     def name_keys(self, keys: Mapping[str, str], *, column: str = "subject") -> None:
-        """Set the `keys` that `compare` and `erase` use when you call them without that argument.
+        """Set the default for the `keys` argument of the `compare` and `erase` methods.
 
         `keys` says where each store keeps the ids of your data. For example,
         `{"rows": "facts.id", "files": "facts/{}.txt"}` means that the store "rows" has the ids in
@@ -48,7 +48,9 @@ class AuditedService(ServiceCore):
         limit: int = 1000,
         patience: float = 10.0,
     ) -> Comparison:
-        """Find ids that are missing or different in some stores. The stores can stay in use.
+        """Compare stores that should hold the same items, and report the ids that differ.
+
+        Your application can keep using the stores during the comparison.
 
         `keys` maps the name of each store to the location of the ids in that store. For a SQL
         store, give a table and a column, such as `"facts.id"`. For a key-value store, give a key

@@ -61,7 +61,7 @@ class LogAlerting(IAlertingService):
     async def send_alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]
     ) -> None:
-        """Log an alert.
+        """Write an alert to this object's logger, at the level that matches its `severity`.
 
         If no logging handler is configured, "high" and "medium" alerts are also printed to stderr.
         """

@@ -13,7 +13,7 @@ from .._base.module_names import keep_module_name
 
 
 class IMetricsCollector(ABC):  # noqa: B024
-    """The interface of a metrics collector.
+    """Implement this interface to receive a service's metrics, as its `metrics_collector`.
 
     Examples:
         >>> class Totals(IMetricsCollector):
@@ -33,7 +33,7 @@ class IMetricsCollector(ABC):  # noqa: B024
 
         @abstractmethod
         def increment_counter(self, name: str, *args: Any, **kwargs: Any) -> None:
-            """Add `value` to a counter."""
+            """Add `value` to the counter metric called `name`."""
 
         @abstractmethod
         def record_histogram(self, name: str, value: float, *args: Any, **kwargs: Any) -> None:
@@ -45,7 +45,7 @@ class IMetricsCollector(ABC):  # noqa: B024
         def increment_counter(
             self, name: str, value: float = 1, labels: dict[str, str] | None = None
         ) -> None:
-            """Add `value` to a counter.
+            """Add `value` to the counter metric called `name`.
 
             Args:
                 name: The counter's name.
@@ -69,11 +69,11 @@ class IMetricsCollector(ABC):  # noqa: B024
     def set_gauge(  # noqa: B027
         self, name: str, value: float, labels: dict[str, str] | None = None
     ) -> None:
-        """Set a gauge to its current value."""
+        """Set the gauge `name` to `value`. A gauge is a metric that can go up and down."""
 
 
 class IAlertingService(ABC):
-    """The interface of an alerting service.
+    """Implement this interface to receive a service's alerts, as its `alerting_service`.
 
     Examples:
         >>> class Mail(IAlertingService):
@@ -87,7 +87,7 @@ class IAlertingService(ABC):
     async def send_alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]
     ) -> None:
-        """Send one alert.
+        """Deliver one alert to your operators. The service calls this method for each alert.
 
         Args:
             severity: "high" (act now), "medium" (investigate) or "info" (resolved).

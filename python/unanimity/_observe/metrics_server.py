@@ -21,7 +21,9 @@ _TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsServer:
-    """Serves metrics at `url` until it is closed. Use it as a context manager to close it.
+    """The HTTP server that `PrometheusMetrics.serve` starts, from which Prometheus reads metrics.
+
+    It serves the metrics at `url` until you call `close()`, or until its `with` block exits.
 
     Examples:
         >>> from urllib.request import urlopen
@@ -44,11 +46,14 @@ class MetricsServer:
 
     @property
     def url(self) -> str:
-        """The URL of the metrics."""
+        """The address at which the metrics are served, such as "http://127.0.0.1:9464/metrics"."""
         return f"{address_of(self.host, self.port)}/metrics"
 
     def close(self) -> None:
-        """Close the port, and wait for the thread to exit. Idempotent."""
+        """Stop serving metrics, and wait for the server's background thread to exit.
+
+        The port is closed. It is safe to call this method more than once.
+        """
         self._is_closed = True
         self._server.close()
 

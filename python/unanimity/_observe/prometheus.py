@@ -124,7 +124,7 @@ class PrometheusMetrics(IMetricsCollector):
     def increment_counter(
         self, name: str, value: float = 1, labels: Mapping[str, str] | None = None
     ) -> None:
-        """Add `value` to a counter.
+        """Add `value` to the counter metric called `name`.
 
         Raises ValueError if the name, a label or the value is invalid, or if the name is already
         used with a different type or different labels. Raises TypeError if an argument has the
@@ -142,7 +142,10 @@ class PrometheusMetrics(IMetricsCollector):
             samples[key] = known + amount
 
     def set_gauge(self, name: str, value: float, labels: Mapping[str, str] | None = None) -> None:
-        """Set a gauge to its current value. Raises the same errors as `increment_counter`."""
+        """Set the gauge `name` to `value`. A gauge is a metric that can go up and down.
+
+        Raises the same errors as `increment_counter`.
+        """
         amount = number(name, value)
         with self._lock:
             samples, key = self._samples_of(name, "gauge", labels)
@@ -168,7 +171,7 @@ class PrometheusMetrics(IMetricsCollector):
             buckets.total += amount
 
     def describe(self, name: str, help: str, *, buckets: Iterable[float] | None = None) -> None:
-        """Set a metric's help text.
+        """Set the description of the metric `name`, which Prometheus shows as its help text.
 
         For a histogram, `buckets` sets the upper bounds of its buckets. You must set them before
         you record its first value.

@@ -113,7 +113,7 @@ class WebhookAlerting(IAlertingService):
     async def send_alert(
         self, severity: str, title: str, message: str, details: dict[str, Any]
     ) -> None:
-        """Queue an alert for delivery, and return immediately."""
+        """Queue an alert to be posted to the webhook's URL, and return without waiting for that."""
         delivery_id = uuid.uuid4().hex
         alert = {
             "id": delivery_id,

@@ -120,7 +120,7 @@ def _documented_like(original: object) -> Callable[[_Method], _Method]:
 
 
 class ICoordinationService(ABC):
-    """The interface of a coordination service.
+    """The abstract interface that `CoordinationService` implements to run transactions.
 
     Examples:
         >>> async def is_stored(service: ICoordinationService, coordination_id: str) -> bool:
@@ -132,7 +132,7 @@ class ICoordinationService(ABC):
 
     @abstractmethod
     async def coordinate_transaction(self, request: CoordinationRequest) -> CoordinationResult:
-        """Coordinate a cross-store transaction.
+        """Run a request's operations on its stores as one transaction, and return the result.
 
         Args:
             request: The id, the type, the stores and the operations of the transaction.
@@ -140,7 +140,7 @@ class ICoordinationService(ABC):
 
     @abstractmethod
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
-        """Return the current state or the final result, or None if the id is unknown.
+        """Return a coordination's current state or final result, or None if the id is unknown.
 
         Args:
             coordination_id: The id of the coordination's request.
@@ -393,7 +393,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         return await self._runs().start_run(workflow, args, kwargs, id)
 
     def get_workflow(self, id: str) -> WorkflowRun[Any]:
-        """Return a handle to the run with this id, whichever process is running it."""
+        """Return a `WorkflowRun` object for the workflow run with this id.
+
+        Use the object to wait for the run's result, to send it a message, or to cancel it. This
+        works even if another process is executing the run.
+        """
         return self._runs().run_of(id)
 
     def list_workflows(
@@ -488,7 +492,9 @@ class CoordinationService(AuditedService, ICoordinationService):
         dry_run: bool = False,
         progress: Callable[[BulkResult], object] | None = None,
     ) -> BulkResult:
-        """Call `WorkflowRun.rerun` for each finished run that matches, oldest first.
+        """Repeat the finished workflow runs that match the filters, oldest first.
+
+        This calls `WorkflowRun.rerun` for each of these runs.
 
         The filters, `dry_run` and `progress` work as in `cancel_workflows`, except that `since` and
         `until` apply to the time at which a run finished. For `from_step`, `keep` and `allow`, see
@@ -544,25 +550,36 @@ class CoordinationService(AuditedService, ICoordinationService):
         return schedule
 
     def get_schedule(self, id: str) -> Schedule:
-        """Return a handle to the schedule with this id."""
+        """Return a `Schedule` object, with which you can pause, resume or delete a schedule.
+
+        A schedule starts a workflow at regular times. `id` is the id that you passed to the
+        `schedule` method when you created it.
+        """
         from .._workflows.client.schedules import Schedule
 
         return Schedule(self._runs(), id)
 
     async def schedules(self) -> ScheduleList:
-        """List the schedules by id, each with the time at which it next starts a run."""
+        """List the workflow schedules, each with its id and the time of its next run."""
         from .._workflows.client.dispatcher_listing import list_schedules
 
         return await list_schedules(self)
 
     def get_queue(self, name: str | Queue) -> QueueHandle:
-        """Return a handle with which to pause the named queue, or to override its limits."""
+        """Return a `QueueHandle`, with which you can pause a queue or override its limits.
+
+        A queue limits how many workflow runs or steps execute at a time. Pass the `Queue` object or
+        its name.
+        """
         from .._workflows.client.queue_handle import QueueHandle
 
         return QueueHandle(self._runs(), name)
 
     async def queues(self) -> QueueList:
-        """List the queues by name, each with its limits and its waiting and running work."""
+        """List the workflow queues, each with its name, limits, and waiting and running work.
+
+        A queue limits how many workflow runs or steps execute at a time.
+        """
         from .._workflows.client.dispatcher_listing import list_queues
 
         return await list_queues(self)
@@ -585,7 +602,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         state: str | None = "pending",
         limit: int | None = None,
     ) -> list[Proposal]:
-        """List drafts, newest first. By default, only those that await a decision are listed.
+        """List drafts, newest first. By default, only those that await a review are listed.
 
         A draft is a set of changes that you submit to a named group of reviewers, as in
         `draft.propose("editors")`. To list only the drafts for one group, pass its name as
@@ -598,7 +615,11 @@ class CoordinationService(AuditedService, ICoordinationService):
         return ViewedList([await Proposal._read(stored, row) for stored, row in found])
 
     async def get_draft(self, id: str) -> Proposal | None:
-        """Return the draft with this id, or None if there is none."""
+        """Return the draft with this id, or None if there is none.
+
+        A draft is a set of changes that is applied only if a reviewer approves it. The `drafts`
+        method lists the drafts that await a review.
+        """
         from .._governance.drafts.proposal import Proposal
         from .._governance.drafts.stored import StoredDraft
 
@@ -704,7 +725,9 @@ class CoordinationService(AuditedService, ICoordinationService):
         return await self._readiness.check(self)
 
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
-        """List stuck work with its cause and the suggested action, like `unanimity stuck`.
+        """List the coordinations and steps that are stuck, each with its cause and what to do.
+
+        The command `unanimity stuck` prints the same kind of list.
 
         A coordination counts as stuck if it has made no progress for `after_seconds`. A parked
         step, which is a step that is waiting for an operator, is always listed, regardless of
@@ -716,7 +739,7 @@ class CoordinationService(AuditedService, ICoordinationService):
         return await find_stuck(self, after_seconds)
 
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
-        """Return the full journal record of a coordination, or None if it is unknown.
+        """Return all that the journal records about a coordination, or None for an unknown id.
 
         If you display the record of a workflow run, the output also shows the run's steps, up to
         the first 100. To get the steps as objects, call `get_workflow(id).describe()`.

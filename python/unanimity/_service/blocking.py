@@ -853,7 +853,9 @@ def _blocking_run(
 
 
 class Saga(_Saga):
-    """Steps that are compensated if one fails. Like `unanimity.Saga`, but `run` blocks.
+    """Runs steps, and undoes the completed ones if a step fails.
+
+    This is the synchronous version of `unanimity.Saga`: call `run` without `await`.
 
     Examples:
         >>> from unanimity.sync import CoordinationService, MemoryStore, Saga
@@ -885,7 +887,10 @@ def _in_a_thread(listen: _Listen) -> _Listen:
 
 
 class Lock(_LendingLock, async_class=_Holding):
-    """A lock that is held for the duration of a `with` block, which yields the `ActiveLock`.
+    """A context manager that holds a lock during a `with` block.
+
+    A lock manager's `lock` method returns it. In `with locks.lock(...) as held`, `held` is the
+    `ActiveLock` that describes the granted lock.
 
     Examples:
         >>> from unanimity.sync import LocalLockManager
@@ -1019,7 +1024,10 @@ class RaftLockManager(NativeLockManager, async_class=_RaftLockManager):
 
 
 class Subscription(BlockingContext, async_class=_Subscription):
-    """A subscription to a bus. It lasts until `unsubscribe()` or the end of its `with` block.
+    """A handler's subscription to events, which an event bus's `subscribe` method returns.
+
+    The handler receives events until you call `unsubscribe()`, or until the subscription's `with`
+    block exits.
 
     Examples:
         >>> from unanimity.sync import InProcessEventBus
@@ -1064,7 +1072,9 @@ class InProcessEventBus(NativeEventBus, async_class=_buses.InProcessEventBus):
 
 
 class JournalEventBus(NativeEventBus, async_class=_buses.JournalEventBus):
-    """An event bus next to the journal file. Synchronous version of `unanimity.JournalEventBus`.
+    """An event bus that keeps its events in a file next to the journal file.
+
+    This is the synchronous version of `unanimity.JournalEventBus`.
 
     Examples:
         >>> from unanimity.sync import JournalEventBus

@@ -44,10 +44,10 @@ _OF_INTERFACE = (
 
 @dataclass
 class LogEntry:
-    """A decision in the cluster's log.
+    """A decision to commit or abort one coordination, as recorded in a Raft cluster's log.
 
     Attributes:
-        term: The term of the leader that wrote the entry.
+        term: The number of the election (Raft term) that chose the leader who wrote the entry.
         index: The entry's position in the log.
         coordination_id: The coordination that was decided.
         decision: "COMMIT" or "ABORT".
@@ -182,7 +182,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the log, start listening, and join the cluster. Idempotent.
+        """Start this node: open its Raft log, listen for other nodes, and join the cluster.
+
+        It is safe to call this method more than once.
 
         This succeeds even if a majority of the nodes is not running yet. The cluster starts making
         decisions as soon as a majority is up.
@@ -196,7 +198,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             await call_engine(self._native.start)
 
     async def close(self) -> None:
-        """Stop the node, and close the log. Idempotent.
+        """Stop this node, and close its Raft log. It is safe to call this more than once.
 
         A service that uses this node may still be running a step of a saga or a workflow after you
         have closed that service. In that case, the node stops only when the step has finished.
@@ -232,7 +234,9 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def propose_coordination_decision(
         self, coordination_id: str, decision: str, evidence: dict[str, Any]
     ) -> bool:
-        """Propose "COMMIT" or "ABORT", and return True once a majority has it on disk.
+        """Ask the cluster to record the decision to commit or abort a coordination.
+
+        Returns True once a majority of the nodes has the decision on disk.
 
         Returns False if the opposite decision is already final, or if no majority responds in time.
         To tell these cases apart, call `get_consensus_status`, which returns the final decision if
@@ -246,7 +250,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         return await self._call(self._native.propose, coordination_id, decision, evidence)
 
     async def get_consensus_status(self, coordination_id: str) -> dict[str, Any] | None:
-        """Return a coordination's decision, or None if there is none yet.
+        """Return the cluster's decision to commit or abort a coordination, or None if undecided.
 
         The dict has the keys "decision", "evidence", "term", "index" and "decided_at". The read is
         linearizable: it sees every decision that was final before the call, on whichever node it
@@ -263,9 +267,10 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     # ---- members ----------------------------------------------------------------------------
 
     async def add_node(self, node: str) -> None:
-        """Add a node, given as "id=host:port". It becomes a voter once it has caught up.
+        """Add a node, given as "id=host:port", to the cluster.
 
-        Until the new node has copied the cluster's log, it does not count toward the majority.
+        The new node first copies the cluster's log. Only after that does it vote, and count toward
+        the majority.
 
         You can call this on any node. When you start the new node, its `cluster_nodes` must list
         the current nodes and the new node itself.
@@ -273,11 +278,11 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         await self._call(self._native.add_node, checked_text(node, "node"))
 
     async def remove_node(self, node_id: str) -> None:
-        """Remove a node permanently. Its id can never be reused."""
+        """Remove a node from the cluster permanently. No node can join with its id again."""
         await self._call(self._native.remove_node, checked_text(node_id, "node_id"))
 
     async def transfer_leadership(self, node_id: str) -> None:
-        """Transfer leadership to another node, and return once that node is the leader."""
+        """Make the node `node_id` the cluster's leader, and return once it has taken over."""
         await self._call(self._native.transfer_leadership, checked_text(node_id, "node_id"))
 
     # ---- inspection -------------------------------------------------------------------------
@@ -304,7 +309,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def voted_for(self) -> str | None:
-        """The node that this node voted for in the current term."""
+        """The id of the node that this node voted for in the latest leader election, or None."""
         return self._native.facts()[1]
 
     @property
@@ -332,7 +337,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def log_entries(self) -> list[LogEntry]:
-        """The most recent decisions in the log, oldest first."""
+        """The latest decisions to commit or abort in the cluster's log, oldest first."""
         return [LogEntry(*it[:5], utc_time(it[5])) for it in self._native.recent_decisions()]
 
     def __repr__(self) -> str:

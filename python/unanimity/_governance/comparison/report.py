@@ -14,11 +14,18 @@ KINDS = ("missing", "orphaned", "different")
 
 @dataclass(frozen=True)
 class Difference:
-    """One id for which a store differs from the source of truth.
+    """One id for which `compare` has found that a store differs from the source of truth.
 
-    `kind` is "missing", "orphaned" (the source of truth does not have the id) or "different".
-    `repair` describes what a repair does, or why it is not possible. `is_repaired` is None if no
-    repair was requested.
+    The source of truth is the store that the other stores are compared with.
+
+    Attributes:
+        id: The id of the item that differs.
+        store: The name of the store that differs from the source of truth.
+        kind: "missing" if the store lacks the id, "orphaned" if the store has the id but the source
+            of truth does not, or "different" if both have the id with different contents.
+        repair: What a repair does, such as "delete it", or why a repair is not possible or has
+            failed.
+        is_repaired: Whether the difference was repaired, or None if no repair was requested.
 
     Examples:
         >>> Difference("fact-7", "vectors", "orphaned", "delete it")
@@ -35,15 +42,20 @@ class Difference:
 
 @dataclass(repr=False)
 class Comparison(Printed):
-    """The result of `CoordinationService.compare`.
+    """The differences that `CoordinationService.compare` has found between stores.
 
-    `keys` is the number of ids in each store, and `counts` is the number of differences in each
-    store, by kind ("missing", "orphaned" or "different"). `differences` lists the individual
-    differences, up to the `limit` that you passed to `compare`.
-
-    `compare` waits up to `patience` seconds for running coordinations to finish. `still_open` lists
-    those that had not finished by then. `under_way` is the number of ids that could not be
-    compared, either because one of those coordinations changes them, or because they kept changing.
+    Attributes:
+        truth: The name of the source of truth, which is the store that the others were compared
+            with.
+        keys: The number of ids in each store, by the store's name.
+        counts: The number of differences in each store, by the store's name and then by kind
+            ("missing", "orphaned" or "different").
+        differences: The individual differences, up to the `limit` that you passed to `compare`.
+        repaired: The number of differences that `compare(repair=True)` has repaired.
+        under_way: The number of ids that could not be compared, either because a coordination in
+            `still_open` changes them, or because they kept changing.
+        still_open: The ids of the coordinations that were still running after `compare` had waited
+            `patience` seconds for them to finish.
 
     Examples:
         >>> rows, cache = MemoryStore("rows"), MemoryStore("cache")
@@ -78,7 +90,11 @@ class Comparison(Printed):
         return self.is_same
 
     def add(self, difference: Difference, most: int) -> None:
-        """Count a difference, and append it to `differences` unless that list has `most` items."""
+        """Record one more difference in this report. `compare` calls this; you need not.
+
+        The difference is always counted. It is also appended to `differences`, unless that list
+        already has `most` items.
+        """
         self.counts[difference.store][difference.kind] += 1
         self.repaired += bool(difference.is_repaired)
         if len(self.differences) < most:

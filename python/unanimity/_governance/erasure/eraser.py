@@ -74,8 +74,11 @@ _PARKED_EVENTS_DEFAULT = 1000
 class StoreErasure:
     """The part of an `Erasure` receipt that describes one store.
 
-    `deleted` is the number of ids whose data was deleted from the store. `verified_at` is the time
-    at which `erase` read the store again, and confirmed that this data was gone.
+    Attributes:
+        store: The name of the store.
+        deleted: The number of ids whose data was deleted from the store.
+        verified_at: When `erase` read the store again, and confirmed that the deleted data was
+            gone.
 
     Examples:
         >>> from datetime import datetime, timezone
@@ -93,10 +96,6 @@ class StoreErasure:
 class Erasure(Printed):
     """The receipt from `CoordinationService.erase`. It contains none of the person's data.
 
-    `journal` is the number of coordinations removed from the journal. `events` is the number of
-    events whose data was removed; they keep their positions in their streams. `conversations` is
-    the number of LangGraph threads deleted.
-
     Each string in `left` describes a place that may still hold the person's data, and what to do
     about it. If such a place is a table, a key or a record, `locations` has a short name for it.
     Read the data in that place, decide whether it belongs to the person, and call `erase` again.
@@ -105,6 +104,19 @@ class Erasure(Printed):
 
     If a key contains the person's identifier, the receipt shows the placeholder `{subject}` instead
     of that identifier. A service does not know about backups, so the receipt never lists them.
+
+    Attributes:
+        stores: For each store, how much of the person's data was deleted, and when that was
+            verified.
+        journal: The number of coordinations that were removed from the journal.
+        events: The number of events whose data was removed. The events keep their positions in
+            their streams.
+        left: A description of each place that may still hold the person's data, with what to do
+            about it.
+        conversations: The number of LangGraph threads that were deleted.
+        locations: A short name, such as "journal/order-7", for each table, key or record that may
+            still hold the person's data. After you have reviewed one, pass its name to `erase` in
+            `checked` or `confirmed`.
 
     Examples:
         >>> rows = SqliteStore("rows.db")

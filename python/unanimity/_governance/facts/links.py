@@ -24,7 +24,12 @@ _PER_STATEMENT = 500
 
 
 class Relation(NamedTuple):
-    """A directed, named edge between two entities.
+    """A relationship that a fact states between two people or things, such as Ann works at Acme.
+
+    Attributes:
+        source: The entity at which the relationship starts, such as "Ann".
+        name: The kind of relationship, such as "works at".
+        target: The entity to which the relationship points, such as "Acme".
 
     Examples:
         >>> from unanimity.memory import Relation

@@ -36,11 +36,18 @@ _SOURCE = "source"
 
 @dataclass(frozen=True)
 class DocumentChanges:
-    """The numbers of chunks in a document that were added, changed, deleted and left unchanged.
+    """How many of a document's chunks `Memory.put_document` has added, changed, deleted and kept.
 
     A chunk is identified by its text. If you edit a chunk's text, one chunk therefore counts as
     deleted, and one as added. A chunk counts as changed only if its text is the same as before, and
     something else differs, such as its metadata.
+
+    Attributes:
+        added: The number of chunks whose text is new in the document.
+        changed: The number of chunks with the same text as before, but another difference, such as
+            new metadata.
+        deleted: The number of earlier chunks whose text is no longer in the document.
+        unchanged: The number of chunks that are the same as before, and were not written again.
 
     Examples:
         >>> from unanimity.memory import Memory

@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 class MemoryChange(Printed):
     """The changes that one call, transaction or draft has made to a memory.
 
-    `changes` has the value of each affected fact before and after the change.
+    Attributes:
+        id: Identifies the change. Pass it to `Memory.revert` to undo the change.
+        at: When the change was made.
+        changes: The value of each affected fact before and after the change.
 
     Examples:
         >>> from unanimity.memory import Memory

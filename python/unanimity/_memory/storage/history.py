@@ -24,10 +24,13 @@ _UNKNOWN = ""
 
 @dataclass(frozen=True)
 class FactVersion:
-    """One version of a fact.
+    """The text and metadata that a fact had at one time, as `Memory.history` returns them.
 
-    `since` is the time at which the version took effect. It is None if the version was stored
-    before you enabled `history`.
+    Attributes:
+        text: The fact's text in this version.
+        since: The time at which the version took effect. It is None if the version was stored
+            before you enabled `history`.
+        metadata: The fact's metadata in this version.
 
     Examples:
         >>> from datetime import date, datetime, timezone

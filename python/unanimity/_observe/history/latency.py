@@ -27,7 +27,16 @@ LATENCY_COORDINATIONS_MAX = 10_000
 
 @dataclass(frozen=True)
 class LatencyRow:
-    """The latency of the coordinations that have the same type and final state.
+    """How long the coordinations of one type and final state took. One row of a `Latency`.
+
+    Attributes:
+        coordination_type: The type of the coordinations that this row covers.
+        state: The final state of the coordinations that this row covers.
+        count: The number of coordinations that this row covers.
+        p50: The median duration: half of the coordinations took at most this long.
+        p90: The duration that 90% of the coordinations did not exceed.
+        p99: The duration that 99% of the coordinations did not exceed.
+        max: The duration of the slowest coordination.
 
     Examples:
         >>> service = memory_service(["stock"])

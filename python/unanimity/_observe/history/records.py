@@ -54,6 +54,18 @@ def _microseconds(moment: datetime) -> int:
 class StoreRecord:
     """What one store did in a coordination, and when.
 
+    Attributes:
+        store: The name of the store.
+        vote: The store's response when it was asked to prepare: "COMMIT", "ABORT", "READ_ONLY" if
+            it had nothing to change, or "UNKNOWN". It is None if the store was never asked.
+        note: The store's reason for its vote, or the last error from a call to the store, if any.
+        prepare_asked_at: When the service asked the store to prepare, or None if it did not.
+        voted_at: When the store's vote arrived, or None if none did.
+        delivery_asked_at: When the service first told the store to commit or abort, or None if it
+            did not.
+        acknowledged_at: When the store confirmed its commit or abort, or None if it did not.
+        attempts: How many times the service told the store to commit or abort.
+
     Examples:
         >>> service = memory_service(["stock"])
         >>> async with service.transaction(coordination_id="lamp-1") as tx:
@@ -82,6 +94,40 @@ class StoreRecord:
 @dataclass(frozen=True, repr=False)
 class CoordinationRecord(Drawn):
     """Everything that the journal records about one coordination.
+
+    Attributes:
+        coordination_id: The id of the coordination's request.
+        coordination_type: The protocol that the coordination uses, such as two-phase commit or a
+            saga.
+        state: The coordination's state when this record was read.
+        participating_stores: The names of the request's stores.
+        operations: The request's operations, each as a dict that includes its "operation_id".
+        timeout_seconds: How long the request allowed the coordination to take.
+        consistency_level: "strong", "session" or "eventual", as in `CoordinationRequest`.
+        metadata: The data that the journal stores with the request, as in `CoordinationRequest`.
+        owner: The id of the process that is running the coordination, or that ran it last.
+        epoch: A number that increases each time the coordination changes owner, for example when
+            another process takes it over after a crash.
+        decision: "COMMIT" or "ABORT", or None if no decision is recorded.
+        reason_code: A stable error code that says why the coordination was aborted or resolved by
+            an operator, or None if no reason is recorded.
+        reason: A human-readable message that says why the coordination was aborted or resolved by
+            an operator, or None if no reason is recorded.
+        outcome: How the coordination ended, or None if it has not finished.
+        code: The error code of the finished coordination, as in `CoordinationResult`. It is None if
+            the coordination has not finished, or succeeded without a problem.
+        error_message: What went wrong in the coordination, or None.
+        operations_completed: The number of operations that are certain to take effect. It is 0
+            until the coordination has finished.
+        operations_failed: The number of operations that failed, counted as in `CoordinationResult`.
+            It is 0 until the coordination has finished.
+        stores: How each store voted in a two-phase commit, and when it was called. The list is
+            complete only once the coordination has finished.
+        steps: The progress of each operation, if the coordination runs its operations as steps, as
+            a saga does.
+        created_at: When the coordination began, in UTC.
+        updated_at: When the coordination's latest entry was written to the journal, in UTC.
+        completed_at: When the coordination finished, in UTC, or None if it has not finished.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -178,7 +224,7 @@ class CoordinationRecord(Drawn):
 
     @property
     def duration(self) -> timedelta | None:
-        """The time from start to finish, or None if the coordination is still open."""
+        """How long the coordination took from start to finish, or None if it has not finished."""
         return None if self.completed_at is None else self.completed_at - self.created_at
 
     @property
@@ -253,7 +299,7 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
     __hash__ = None  # type: ignore[assignment]
 
     def to_pandas(self, rows: str = "coordinations") -> Any:
-        """Return a DataFrame. Requires pandas.
+        """Convert this list of coordinations to a pandas DataFrame. Requires pandas.
 
         By default, it has one row per coordination. To get one row for each store, operation or
         step of each coordination, pass "stores", "operations" or "steps" as `rows`.
@@ -261,7 +307,11 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
         return to_pandas(*frame_of(self._records, rows))
 
     def to_arrow(self, rows: str = "coordinations") -> Any:
-        """Return a pyarrow Table with the same rows as `to_pandas`. Requires pyarrow."""
+        """Convert this list of coordinations to a pyarrow Table. Requires pyarrow.
+
+        By default, the table has one row per coordination. To get one row for each store, operation
+        or step of each coordination, pass "stores", "operations" or "steps" as `rows`.
+        """
         return to_arrow(*frame_of(self._records, rows))
 
     def _frame(self) -> tuple[Sequence[Column], Sequence[Any]]:
@@ -276,12 +326,16 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
 
 @dataclass(frozen=True, repr=False)
 class RecoveryReport(Viewed):
-    """The ids of the coordinations that `recover` has handled, grouped by result.
+    """What `CoordinationService.recover` did with each unfinished coordination that it found.
 
-    `committed` and `aborted` list those that have finished with that outcome. `compensated` lists
-    the sagas whose steps were undone. `resumed` lists work that continues in the background:
-    workflow runs, and coordinations whose decision has not reached every store yet. `in_doubt`
-    lists those that have no decision yet, or are waiting for an operator.
+    Attributes:
+        committed: The ids of the coordinations that recovery has finished by committing them.
+        aborted: The ids of the coordinations that recovery has finished by aborting them.
+        resumed: The ids of the work that continues in the background: workflow runs, and
+            coordinations whose decision to commit or abort has not reached every store yet.
+        compensated: The ids of the sagas whose steps were undone.
+        in_doubt: The ids of the coordinations that have no decision to commit or abort yet, or are
+            waiting for an operator.
 
     Examples:
         >>> await memory_service(["stock"]).recover()

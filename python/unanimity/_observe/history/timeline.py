@@ -26,7 +26,13 @@ COORDINATOR = "coordinator"
 
 @dataclass(frozen=True)
 class TimelineEntry:
-    """One event in a timeline. `store` is None for events of the coordination itself.
+    """One thing that happened in a coordination, such as a store's vote, with its time.
+
+    Attributes:
+        at: When the event happened, in UTC.
+        store: The name of the store that the event concerns, or None if it concerns the entire
+            coordination, as its start and end do.
+        what: A short description of the event, such as "asked to prepare" or "voted COMMIT".
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -65,7 +71,10 @@ class Timeline(list[TimelineEntry], Drawn):
         self.lanes = lanes
 
     def table(self) -> Table:
-        """Return the table that is shown when the timeline is displayed."""
+        """Return the timeline's entries as a table with the columns "at", "store" and "what".
+
+        This is the table that you see when you print or display the timeline.
+        """
         rows = [(entry.at, entry.store or "", entry.what) for entry in self]
         return Table("timeline", ("at", "store", "what"), rows)
 

@@ -78,7 +78,7 @@ class Inspector(ServiceInspection):
         return result
 
     async def overview(self) -> DeploymentOverview:
-        """Return a summary of the deployment.
+        """Return a summary of the work, locks and cluster of the deployment that you inspect.
 
         It has the number of coordinations in each state, the unfinished and the stuck work, the
         locks, the status of the cluster, and the queues.
@@ -86,7 +86,7 @@ class Inspector(ServiceInspection):
         return await self._read(DeploymentOverview)
 
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
-        """Return a coordination's current state or final result, or None if it is unknown."""
+        """Return a coordination's current state or final result, or None if the id is unknown."""
         return await status_for_caller(self, checked_text(coordination_id, "coordination_id"))
 
     async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
@@ -111,7 +111,9 @@ class Inspector(ServiceInspection):
         return [record.coordination_id for record in records]
 
     async def stuck(self, *, after_seconds: float = AFTER_SECONDS) -> StuckWork:
-        """List stuck work with its cause and the suggested action, like `unanimity stuck`.
+        """List the coordinations and steps that are stuck, each with its cause and what to do.
+
+        The command `unanimity stuck` prints the same kind of list.
 
         A coordination counts as stuck if it has made no progress for `after_seconds`.
         """
@@ -139,7 +141,7 @@ class Inspector(ServiceInspection):
         return (await self._read(read_locks)).graph()
 
     async def cluster(self) -> ClusterStatus | None:
-        """Return the leader and each member's health, or None if there is no Raft cluster."""
+        """Return the Raft cluster's leader and each node's health, or None without a cluster."""
         return await self._read(Reading.cluster)
 
     async def runs(
@@ -159,9 +161,12 @@ class Inspector(ServiceInspection):
         return await self._read(lambda it: it.runs(chosen, limit))
 
     async def queues(self) -> QueueList:
-        """List the queues by name, each with its limits and its waiting and running work."""
+        """List the workflow queues, each with its name, limits, and waiting and running work.
+
+        A queue limits how many workflow runs or steps execute at a time.
+        """
         return await self._read(lambda it: find_queues(it.reader))
 
     async def schedules(self) -> ScheduleList:
-        """List the schedules by id, each with the time at which it next starts a run."""
+        """List the workflow schedules, each with its id and the time of its next run."""
         return await self._read(lambda it: find_schedules(it.reader))
