@@ -59,8 +59,9 @@ class LockAcquisitionResult:
         lock_id: The id to pass to `release_lock`, or None if the lock was not granted.
         acquired_at: When the lock was granted, in UTC.
         error_message: Why the lock was not granted.
-        fencing_token: A number that increases with each grant. A store can use it to reject a
-            writer that has lost its lock.
+        fencing_token: A number that increases each time the lock is granted. If you send it with
+            your writes, a store can reject a write with a lower number than it has already seen,
+            which comes from a writer that has lost its lock.
         deadlock_cycle: If the request was rejected to break a deadlock, the requesters that were
             waiting for each other.
 
@@ -90,7 +91,7 @@ class LockAcquisitionResult:
     def failed(
         cls, error_message: str, deadlock_cycle: list[str] | None = None
     ) -> LockAcquisitionResult:
-        """Create the result for a request that was not granted.
+        """In a custom lock manager, create the result for a lock request that was not granted.
 
         Args:
             error_message: Why the lock was not granted.
@@ -101,18 +102,21 @@ class LockAcquisitionResult:
 
 @dataclass
 class LockInfo:
-    """A holder of a lock, or a request that is waiting for it.
+    """Describes a lock that is held, or a request that is waiting for a lock.
 
     Attributes:
-        resource_id: The name that is locked.
+        resource_id: The name of the resource that is locked or waited for, such as "invoices/7".
         lock_type: The mode that is held or requested.
         requester_id: The owner of the lock or request.
-        state: "held" or "waiting".
+        state: "held" if the lock has been granted, or "waiting" if the request is still waiting.
         lock_id: The id of a held lock, or None for a waiting request.
-        position: The position among the holders, or among the waiting requests, starting at 0.
+        position: For a held lock, its position among the resource's holders. For a waiting request,
+            its position in the resource's queue. Both start at 0.
         since: When the lock was granted, or when the request began to wait.
-        expires_at: When the lease or the wait expires, or None if it does not.
-        fencing_token: For a held lock, a number that increases with each grant, as in `ActiveLock`.
+        expires_at: When a held lock expires, or when a waiting request times out. None if there is
+            no such time limit.
+        fencing_token: For a held lock, a number that increases each time the lock is granted. See
+            `ActiveLock.fencing_token`.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -135,17 +139,19 @@ class LockInfo:
 
 @dataclass
 class ActiveLock:
-    """A lock that was granted.
+    """A lock that a lock manager has granted to you, for example in `manager.lock(...)`.
 
     Attributes:
         lock_id: The id to pass to `release_lock` or `renew`.
-        resource_id: The name that is locked.
-        lock_type: The lock's mode.
-        requester_id: The lock's owner.
+        resource_id: The name of the locked resource, such as "invoices/7".
+        lock_type: The lock's mode, such as `LockType.EXCLUSIVE` or `LockType.SHARED`.
+        requester_id: The name of the lock's owner, as given when the lock was requested.
         acquired_at: When the lock was granted, in UTC.
-        fencing_token: A number that increases with each grant. A store can use it to reject a
-            writer that has lost its lock.
-        zk_path: The path of the lock's ZooKeeper node, or None with another manager.
+        fencing_token: A number that increases each time the lock is granted. If you send it with
+            your writes, a store can reject a write with a lower number than it has already seen,
+            which comes from a writer that has lost its lock.
+        zk_path: The path of the ZooKeeper node that stores the lock, or None if the lock does not
+            come from a `ZooKeeperLockManager`.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -167,9 +173,9 @@ class ActiveLock:
     def is_held(self) -> bool:
         """Whether the lock is still held.
 
-        This becomes False when the lock is lost or released, or when its block ends. Reading it
-        does not contact the server. With a custom lock manager, it stays True even if the lock is
-        lost.
+        This becomes False when the lock is lost or released, or when the `async with` block that
+        acquired it ends. Reading this property does not contact the server that stores the locks.
+        With a custom lock manager, it stays True even if the lock is lost.
         """
         return self._is_held
 
@@ -178,9 +184,12 @@ class ActiveLock:
 class Deadlock:
     """A deadlock that a lock manager has detected, and has broken by rejecting one request.
 
-    `deadlock_cycle` lists the ids of the requesters involved. Each was waiting for the next one,
-    and the last was waiting for the first. `victim_transaction` is the requester whose request was
-    rejected, and `resource_id` is the resource that it was waiting for.
+    Attributes:
+        victim_transaction: The `requester_id` of the lock request that was rejected.
+        deadlock_cycle: The ids of the requesters in the deadlock. Each was waiting for the next
+            one, and the last was waiting for the first.
+        resource_id: The resource that the rejected request was waiting for.
+        detected_at: When the manager detected the deadlock.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -216,27 +225,29 @@ class IDistributedLockManager(ABC):
         """Request a lock, and wait until it is granted or the request fails.
 
         Args:
-            resource_id: The name to lock.
-            lock_type: The lock's mode.
-            requester_id: The owner of the lock.
+            resource_id: A name that you choose for the thing to lock, such as "invoices/7".
+            lock_type: The lock's mode, such as `LockType.EXCLUSIVE` or `LockType.SHARED`.
+            requester_id: A name that you choose for the owner of the lock, such as "worker-1".
             timeout_seconds: How long to wait for the lock.
         """
 
     @abstractmethod
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
-        """Release a lock. Returns False if the requester does not hold it.
+        """Release a lock. Returns True, or False if `requester_id` does not hold that lock.
 
         Args:
-            lock_id: The id from the result of `acquire_lock`.
-            requester_id: The owner that was passed to `acquire_lock`.
+            lock_id: The `lock_id` of the result that `acquire_lock` returned.
+            requester_id: The `requester_id` that you passed to `acquire_lock`.
         """
 
     @abstractmethod
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:
-        """List a resource's holders, followed by its waiting requests in queue order.
+        """List who holds a lock on a resource, and who is waiting for one.
+
+        The holders come first, followed by the waiting requests in the order of their queue.
 
         Args:
-            resource_id: The name that was passed to `acquire_lock`.
+            resource_id: The name of the resource, as you pass it to `acquire_lock`.
         """
 
 

@@ -20,7 +20,7 @@ __all__ = ["LocalLockManager", "PostgresLockManager", "ZooKeeperLockManager"]
 
 
 class LocalLockManager(NativeLockManager):
-    """Locks for the tasks of one process.
+    """A lock manager whose locks exclude only the tasks of one process from each other.
 
     This is the fastest lock manager. Its locks are released when the process exits. If a request
     would cause a deadlock, the manager detects that as soon as the request arrives.
@@ -40,7 +40,9 @@ class LocalLockManager(NativeLockManager):
 
 
 class PostgresLockManager(NativeLockManager):
-    """Locks stored in a PostgreSQL database, shared by all processes that use that database.
+    """A lock manager that keeps its locks in PostgreSQL, so that several processes can share them.
+
+    The locks apply to all processes that use the same database.
 
     `dsn` is a URL or a string of key=value pairs. If a process does not reach the database for
     `session_timeout_ms`, it loses its locks. Deadlock detection runs when a request starts waiting,
@@ -76,7 +78,9 @@ class PostgresLockManager(NativeLockManager):
 
 
 class ZooKeeperLockManager(NativeLockManager):
-    """Locks stored in ZooKeeper, shared by all processes that use the same servers and root path.
+    """A lock manager that keeps its locks in ZooKeeper, so that several processes can share them.
+
+    The locks apply to all processes that use the same servers and the same `lock_root_path`.
 
     A process's locks are released when its ZooKeeper session ends.
 
@@ -87,14 +91,15 @@ class ZooKeeperLockManager(NativeLockManager):
         lock_root_path: The ZooKeeper node under which the locks are stored.
         session_timeout_ms: How long the servers keep the locks of a process that no longer
             responds.
-        credentials: A (user, password) pair for the digest scheme. Only that user can then access
-            the lock nodes.
+        credentials: A (user, password) pair for ZooKeeper's "digest" authentication. Only that user
+            can then access the ZooKeeper nodes that store the locks.
         tls_ca: A PEM file with the CAs that sign the servers' certificates.
         tls_cert: A PEM file with the client's certificate.
         tls_key: A PEM file with the client's private key.
         detection_interval_seconds: How often to look for deadlocks. Detection also runs when a
             request starts waiting.
-        max_wait_time_seconds: The longest time that any request waits. None sets no limit.
+        max_wait_time_seconds: The longest time that any request waits for a lock, even if its own
+            `timeout_seconds` is longer. None sets no limit.
         lease_seconds: The time after which a lock expires unless you renew it. With None, locks do
             not expire.
 
@@ -140,7 +145,7 @@ class ZooKeeperLockManager(NativeLockManager):
 
     @property
     def session_timeout_ms(self) -> int:
-        """The session timeout to request from the server."""
+        """The session timeout that the manager requests from ZooKeeper, in milliseconds."""
         return round(self._times[0] * 1000)
 
     @property

@@ -97,7 +97,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     # ---- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the manager, and check that its server responds, if it uses one. Idempotent."""
+        """Start the lock manager now, instead of at its first use.
+
+        If the manager keeps its locks in PostgreSQL or ZooKeeper, this also checks that the server
+        responds. You can safely call it more than once.
+        """
         self._attach_to_loop()
         await self._resolve(self._native.reach())
 
@@ -181,16 +185,19 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """Request a lock, and wait until it is granted or the request fails.
 
         After a timeout or a deadlock, the result's `acquired` is False, and its `error_message`
-        gives the reason. If the manager uses a server, and that server is unavailable, the call
-        raises LockError. With `lease_seconds`, you lose the lock after that time, unless you extend
-        it with `renew`.
+        gives the reason. If the manager keeps its locks on a server, such as PostgreSQL, and that
+        server is unavailable, the call raises LockError. If you pass `lease_seconds`, you lose the
+        lock after that time, unless you extend it with `renew`.
 
         Args:
-            resource_id: The name to lock, of at most 256 characters.
+            resource_id: A name that you choose for the thing to lock, such as "invoices/7". It can
+                have at most 256 characters.
             lock_type: The lock's mode, such as `LockType.EXCLUSIVE` or `LockType.SHARED`.
-            requester_id: The owner of the lock. Pass the same id to `release_lock`.
-            timeout_seconds: How long to wait. With 0, the call does not wait. With None, it waits
-                indefinitely, unless the manager has `max_wait_time_seconds`.
+            requester_id: A name that you choose for the owner of the lock, such as "worker-1". Pass
+                the same name to `release_lock`.
+            timeout_seconds: How long to wait for the lock. With 0, the call does not wait. With
+                None, it waits indefinitely, or for `max_wait_time_seconds` if you have created the
+                manager with that argument.
             lease_seconds: The time after which the lock expires. Defaults to the `lease_seconds`
                 with which you created the manager. If neither is set, the lock does not expire.
         """
@@ -205,11 +212,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return answer
 
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
-        """Release a lock. Returns False if the requester does not hold it.
+        """Release a lock. Returns True, or False if `requester_id` does not hold that lock.
 
         Args:
-            lock_id: The id from the result of `acquire_lock`.
-            requester_id: The owner that was passed to `acquire_lock`.
+            lock_id: The `lock_id` of the result that `acquire_lock` returned.
+            requester_id: The `requester_id` that you passed to `acquire_lock`.
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
@@ -228,11 +235,14 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         *,
         lease_seconds: float | None = None,
     ) -> Holding:
-        """Hold a lock for the duration of an `async with` block, which receives the ActiveLock.
+        """Acquire a lock when an `async with` block begins, and release it when the block ends.
 
-        Entering the block can raise LockTimeout, DeadlockDetected or LockError. Exiting it raises
-        LockLost if the lock was lost while the block was running. The arguments are those of
-        `acquire_lock`.
+        In `async with manager.lock(...) as held`, `held` is an `ActiveLock` that describes the
+        lock.
+
+        If the lock cannot be acquired, entering the block raises LockTimeout, DeadlockDetected or
+        LockError. Exiting the block raises LockLost if the lock was lost while the block was
+        running. The arguments are those of `acquire_lock`.
         """
         return Holding(self, (resource_id, lock_type, requester_id), timeout_seconds, lease_seconds)
 
@@ -244,12 +254,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         *,
         lease_seconds: float | None = None,
     ) -> list[ActiveLock]:
-        """Acquire either all of several locks or none of them.
+        """Acquire several locks in one call. You get either all of them or none.
 
         `wishes` has a (resource_id, lock_type) pair for each lock, and the result has the locks in
         the same order. They are acquired in order of resource name, so two such calls cannot
-        deadlock with each other. On failure, raises LockTimeout, DeadlockDetected, LockLost or
-        LockError, and none of the locks is held.
+        deadlock with each other. If it fails, the call raises LockTimeout, DeadlockDetected,
+        LockLost or LockError, and none of the locks is held.
         """
         return await self._acquire_many(wishes, requester_id, timeout_seconds, lease_seconds)
 
@@ -299,10 +309,10 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     async def renew(self, lock_id: str, lease_seconds: float | None = None) -> bool:
         """Postpone the expiry of a lock. Returns False if the lock is no longer held.
 
-        The lock then expires `lease_seconds` from now. That argument defaults to the
+        A renewed lock expires `lease_seconds` from now. That argument defaults to the
         `lease_seconds` with which you created the manager. If neither is set, the call raises
-        InvalidRequest for a lock that has an expiry time. For a lock that never expires, it only
-        reports whether the lock is held.
+        InvalidRequest for a lock that has an expiry time. For a lock that never expires, the call
+        only reports whether the lock is held.
         """
         self._attach_to_loop()
         lease = positive(lease_seconds, "lease_seconds") or self._lease
@@ -344,9 +354,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return await (run_to_completion(update) if asyncio.isfuture(answer) else update)
 
     async def release_all(self, requester_id: str) -> int:
-        """Release all locks of a requester, and return how many it held.
+        """Release all locks that `requester_id` holds, and return how many there were.
 
-        The requester's waiting requests are cancelled too.
+        If that requester is still waiting for other locks, those requests are cancelled.
         """
         self._attach_to_loop()
         answer = self._native.release_all(requester_id)
@@ -356,10 +366,12 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     # ---- inspection -------------------------------------------------------------------------
 
     async def check_lock_status(self, resource_id: str) -> list[LockInfo]:
-        """List a resource's holders, followed by its waiting requests in queue order.
+        """List who holds a lock on a resource, and who is waiting for one.
+
+        The holders come first, followed by the waiting requests in the order of their queue.
 
         Args:
-            resource_id: The name that was passed to `acquire_lock`.
+            resource_id: The name of the resource, as you pass it to `acquire_lock`.
         """
         self._attach_to_loop()
         if resource_id is None:
@@ -369,7 +381,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return await _rows_of(self._native.status(resource_id))
 
     async def list_locks(self) -> LockTable:
-        """List the holders and the waiting requests of all resources."""
+        """List every lock that is held, and every request that is waiting for a lock."""
         self._attach_to_loop()
         infos = await _rows_of(self._native.status(None))
         from .views import LockTable
@@ -377,7 +389,11 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return LockTable(infos)
 
     async def wait_for_graph(self) -> WaitGraph:
-        """Return the wait-for graph, which maps each waiting requester to those blocking it."""
+        """Return who is waiting for whom, for example to find out why a lock request is blocked.
+
+        The result is a dict. Each key is the `requester_id` of a request that is waiting for a
+        lock, and its value lists the ids of the requesters that block it.
+        """
         self._attach_to_loop()
         waits = await _rows_of(self._native.wait_for_graph())
         from .views import WaitGraph
@@ -401,31 +417,40 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
     # ---- callbacks --------------------------------------------------------------------------
 
     def on_lost(self, callback: LostCallback) -> None:
-        """Register `callback(lock_id, requester_id, reason)`, called for each lock that is lost.
+        """Register a function to call whenever a lock acquired through this manager is lost.
 
         A lock is lost if it ends without its owner releasing it, for example because its
-        `lease_seconds` have passed.
+        `lease_seconds` have passed. The manager then calls `callback(lock_id, requester_id,
+        reason)`.
 
         The callback runs on the manager's event loop, and can be a coroutine function.
         """
         self._listeners.add("on_lost", callback)
 
     def on_suspended(self, callback: SuspendedCallback) -> None:
-        """Register `callback(lock_id, requester_id, seconds_left)` for a server outage.
+        """Register a function to call when the server that stores the locks stops responding.
 
-        The callback is called for each held lock when the server stops responding. The lock remains
-        valid for `seconds_left`. If the server responds within that time, the callbacks of
-        `on_resumed` are called. Otherwise the lock is lost. The callback runs on the manager's
-        event loop, and can be a coroutine function. A `LocalLockManager` has no server, so it never
-        calls the callback.
+        The manager then calls `callback(lock_id, requester_id, seconds_left)` for each lock that it
+        holds. If the server responds again within `seconds_left` seconds, you keep the lock, and
+        the manager calls the functions that you have registered with `on_resumed`. Otherwise the
+        lock is lost, and the manager calls those that you have registered with `on_lost`.
+
+        The lock server is PostgreSQL or ZooKeeper, or for a `RaftLockManager`, a majority of the
+        cluster's nodes. A `LocalLockManager` has no server, so it never calls the callback.
+
+        The callback runs on the manager's event loop, and can be a coroutine function.
         """
         self._listeners.add("on_suspended", callback)
 
     def on_resumed(self, callback: ResumedCallback) -> None:
-        """Register `callback(lock_id, requester_id)` for the end of a server outage.
+        """Register a function to call when the server that stores the locks is reachable again.
 
-        The callback is called for each lock that is still held when the server responds again. A
-        `LocalLockManager` has no server, so it never calls the callback.
+        If the lock server stops responding, and later responds again, the manager calls
+        `callback(lock_id, requester_id)` for each lock that it still holds. Use this to continue
+        work that you have paused in an `on_suspended` callback.
+
+        The lock server is PostgreSQL or ZooKeeper, or for a `RaftLockManager`, a majority of the
+        cluster's nodes. A `LocalLockManager` has no server, so it never calls the callback.
 
         The callback runs on the manager's event loop, and can be a coroutine function.
         """

@@ -15,7 +15,7 @@ from .native import NativeLockManager
 
 
 class RaftLockManager(NativeLockManager):
-    """Locks replicated across the nodes of a cluster, with no need for another server.
+    """A lock manager that replicates its locks across a Raft cluster, and needs no other server.
 
     `raft` is the cluster node that this process runs. Starting the lock manager also starts that
     node.
@@ -50,7 +50,10 @@ class RaftLockManager(NativeLockManager):
         self.raft = raft
 
     async def start(self) -> None:
-        """Start the node if it is not running, and check that a majority responds."""
+        """Start this process's cluster node, and check that a majority of the nodes respond.
+
+        If the node is already running, it is not started again.
+        """
         await self.raft.start()
         await super().start()
 

@@ -26,7 +26,9 @@ def with_process(requester: str, processes: Mapping[str, str]) -> str:
 
 
 class LockTable(list[LockInfo], Printed, Framed):
-    """A list of lock holders and waiting requests that prints as a table.
+    """A list of `LockInfo` objects, one for each held lock and each waiting request.
+
+    `list_locks()` returns it. If you print it, it is formatted as a table.
 
     Examples:
         >>> async with LocalLockManager() as locks:
@@ -43,13 +45,16 @@ class LockTable(list[LockInfo], Printed, Framed):
     """
 
     processes: Mapping[str, str] = MappingProxyType({})
-    """The host and process of each requester, by the requester's id.
+    """Maps a `requester_id` to the host and the process in which that requester runs.
 
     A requester is omitted if its id already contains the host and process, or if those are unknown.
     """
 
     def wants(self) -> dict[str, list[str]]:
-        """Map each waiting requester to what it waits for, such as "shared on stock/lamp"."""
+        """Return the locks that each requester is waiting for, by `requester_id`.
+
+        Each lock is described by its mode and its resource, as in "shared on stock/lamp".
+        """
         wants: dict[str, list[str]] = {}
         for info in self:
             if info.state == "waiting":
@@ -100,9 +105,12 @@ _COLUMNS = (
 
 
 class WaitGraph(dict[str, list[str]], Drawn):
-    """A dict that maps each waiting requester to the requesters that it is waiting for.
+    """A dict that shows who is waiting for whose locks. `wait_for_graph()` returns it.
 
-    If you display it, it is drawn as a graph, with the deadlocks marked.
+    Each key is the `requester_id` of a request that is waiting for a lock, and its value lists the
+    ids of the requesters that block it.
+
+    A notebook draws the dict as a graph, with the deadlocks marked.
 
     Examples:
         >>> graph = WaitGraph({"ann": ["bob"], "bob": ["ann"]})
@@ -111,7 +119,7 @@ class WaitGraph(dict[str, list[str]], Drawn):
     """
 
     processes: Mapping[str, str] = MappingProxyType({})
-    """The host and process of each requester, by the requester's id.
+    """Maps a `requester_id` to the host and the process in which that requester runs.
 
     A requester is omitted if its id already contains the host and process, or if those are unknown.
     """
@@ -126,14 +134,14 @@ class WaitGraph(dict[str, list[str]], Drawn):
         self.wants = {name: list(words) for name, words in (wants or {}).items()}
 
     def circles(self) -> list[list[str]]:
-        """Return the deadlocks, each as a cycle of requesters that wait for each other.
+        """Return the deadlocks, each as a list of requesters that wait for each other in a cycle.
 
         If several cycles have requesters in common, only the shortest of those cycles is returned.
         """
         return wait_circles(self)
 
     def to_dot(self) -> str:
-        """Return the graph in Graphviz DOT format."""
+        """Return the graph of who is waiting for whose locks, in Graphviz's DOT format."""
         return draw_waits(self, self.wants, "dot")
 
     def _view(self) -> View:
@@ -153,7 +161,7 @@ class WaitGraph(dict[str, list[str]], Drawn):
         return View("", data, sections)
 
     def to_text(self) -> str:
-        """Format the graph for a terminal: one line per wait, followed by the cycles."""
+        """Return text that shows who waits for whom, one wait per line, and then any deadlocks."""
         shown = {*self}.union(*self.values()) & self.processes.keys()
         legend = [f"{it} is in process {self.processes[it]}" for it in sorted(shown)]
         return "\n".join([draw_waits(self, self.wants, "text"), *legend])
