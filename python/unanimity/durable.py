@@ -177,7 +177,7 @@ def workflow(
     join: bool = False,
     timeout_seconds: float | timedelta | None = None,
 ) -> Any:
-    """Decorate an `async def` function as a workflow.
+    """Decorate an `async def` function as a workflow: a function that resumes after a crash.
 
     Register it with a service through `workflows=[...]`, and start it with
     `service.start_workflow`.
@@ -201,13 +201,13 @@ def workflow(
         debounce_max_seconds: Limits the total delay. If runs with the same key keep being started,
             the newest one is executed this long after the first one was started.
         replace: Whether starting a run cancels the unfinished run that has the same key.
-        join: Whether a new run joins the unfinished run that has the same key, instead of being
-            executed. Messages that you send to the new run then go to the unfinished run, and the
-            new run's handle acts on that run: `result()`, for example, returns its result. Suppose
-            that you start the new run and send it a message in one transaction, and the workflow
-            function returns without reading that message. If the function has ever called `receive`
-            for the message's topic, the service calls the function again, so that it can read the
-            message. Otherwise the message is dropped.
+        join: Whether to hand a new run over to the unfinished run that has the same key, if there
+            is one. The new run is then not executed. Messages that you send to the new run go to
+            the unfinished run, and the new run's handle acts on that run: `result()`, for example,
+            returns its result. Suppose that you start the new run and send it a message in one
+            transaction, and the workflow function returns without reading that message. If the
+            function has ever called `receive` for the message's topic, the service calls the
+            function again, so that it can read the message. Otherwise the message is dropped.
         timeout_seconds: If a run has not finished within this time, it is cancelled, and fails with
             `WorkflowTimedOut`. The time counts from the run's start, or from the time that you have
             set with `options(start_at=...)`.
@@ -276,7 +276,9 @@ def step(
     key: str | None = None,
     in_doubt: tuple[type[BaseException], ...] = (),
 ) -> Any:
-    """Decorate an async or a synchronous function as a step, which a workflow awaits.
+    """Decorate a function as a step: a part of a workflow whose result is recorded in the journal.
+
+    The function can be async or synchronous. In both cases, the workflow awaits the call.
 
     Once its result is recorded, the step is not called again. If it raises, it is retried up to
     `max_retries` times, with the delays of `backoff`, and then the workflow receives the error.
@@ -295,10 +297,10 @@ def step(
             unknown whether the step succeeded.
         pivot: Whether the step is the point of no return. Once such a step, called a pivot, has
             succeeded, the steps before it are no longer compensated, even if the workflow fails.
-        read_only: Whether the step changes nothing, like a call to a model. If a replay calls a
-            finished step with different arguments, for example after a code change, the run is
-            normally parked: it waits for corrected code. A read-only step returns its recorded
-            result instead, and the run continues.
+        read_only: Whether the step changes nothing, like a call to a language model. This matters
+            if a resumed run calls a finished step with different arguments than before, for example
+            after a code change. Normally, the run is then parked: it waits for corrected code. A
+            read-only step returns its recorded result instead, and the run continues.
         max_retries: How many times a failed step is retried.
         timeout_seconds: How long each attempt may take.
         permanent: The exception classes that mean that the step was rejected and had no effect,
@@ -306,11 +308,12 @@ def step(
             compensated.
         name: The name under which calls are recorded. Set it to keep the old name when you rename
             the function.
-        backoff: The delays between attempts.
+        backoff: A `Backoff` that sets how long to wait before each retry.
         queue: A `Queue` that limits how many attempts run at a time. Each attempt waits until the
             queue lets it start.
-        key: The name of the parameter by which calls are grouped for the queue's `max_per_key`,
-            such as "tenant". By default, the step has the same key as its run.
+        key: The name of one of the step's parameters, such as "tenant". The queue's `max_per_key`
+            limit applies separately to each value of that parameter. By default, the step uses its
+            run's key, which is set by the `key` option of `workflow`.
         in_doubt: For a pivot, the exception classes after which the step may or may not have taken
             effect. The outcome is always treated as unknown after a timeout or a lost connection.
             Usually, pass `(Exception,)`, so that it is treated as unknown after every error that is
@@ -368,11 +371,12 @@ def call(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
 ) -> Coroutine[Any, Any, Any]:
-    """Run `function()` as a step called `name`, and record its result.
+    """In a workflow, run `function()` as a step called `name`, and record its result.
 
     The arguments of an ordinary step are stored in the journal. If a step needs a value that cannot
     be stored, such as an open connection, use `call` instead, and let `function` take the value
-    from its enclosing scope. The call cannot have a compensation. The options are those of `step`.
+    from its enclosing scope. The call cannot have a compensation. The keyword arguments mean the
+    same as for `durable.step`.
 
     The journal also records a hash of the strings, bytes, integers and UUIDs that the function
     takes from its scope, such as `url` in `lambda: fetch(url)`. If you repeat the run with
@@ -443,10 +447,12 @@ def start_child(
     *args: _Parameters.args,
     **kwargs: _Parameters.kwargs,
 ) -> Awaitable[ChildRun[_Result]]:
-    """Start a child workflow, and return its handle without waiting for its result.
+    """From a workflow, start another workflow as its child, without waiting for the result.
 
-    Choose its id with `workflow.options(id=...)`. A child that is still open when its parent
-    returns is cancelled.
+    Returns a `ChildRun`, with which you can wait for the child, send it a message, or cancel it.
+
+    To choose the child's id, pass `workflow.options(id=...)` as the workflow. If the child has not
+    finished when its parent returns, it is cancelled.
 
     Examples:
         >>> from unanimity import durable
@@ -465,6 +471,9 @@ def start_child(
 
 def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]:
     """Refer to a workflow by its name, to start, schedule or call it without importing its code.
+
+    Use the result in place of the workflow function, as in
+    `service.start_workflow(remote("ingest"))`.
 
     The process that executes the workflow, the worker, checks the arguments and applies the options
     of the workflow's decorator.
@@ -492,13 +501,16 @@ def continue_as_new(
     *args: _Parameters.args,
     **kwargs: _Parameters.kwargs,
 ) -> Awaitable[NoReturn]:
-    """Call the current workflow again with these arguments and an empty history. Does not return.
+    """Restart the current run's workflow function with new arguments, and with an empty history.
+
+    This call does not return. Pass the run's own workflow function as `workflow`.
 
     A run's history is the record of its steps and messages, and resuming the run takes longer as
     the history grows. Call this regularly in a run that never ends.
 
-    The run keeps its id, unread messages, labels, streams and queue slot. Its earlier steps can no
-    longer be compensated. Raises `InvalidUse` if a step or a child is still open.
+    The run keeps its id, its unread messages, its labels and the values that it has published. If
+    it has a queue, it also keeps its slot there. Its earlier steps can no longer be compensated.
+    Raises `InvalidUse` if a step or a child has not finished yet.
 
     Examples:
         >>> from unanimity import durable
@@ -581,7 +593,7 @@ def transaction(
     pivot: bool = False,
     name: str | None = None,
 ) -> Any:
-    """Change several stores atomically, as one step that takes effect exactly once.
+    """In a workflow, change several stores atomically, as one step that takes effect exactly once.
 
     Use it either as a block, `async with durable.transaction() as tx`, or as a decorator, with or
     without parentheses. A decorated function receives the transaction as its first argument. Use
@@ -619,7 +631,11 @@ def transaction(
 
 
 class saga:  # noqa: N801
-    """A block whose steps are compensated in reverse order if it raises an error.
+    """A `with` block in a workflow, whose steps are undone if an exception leaves the block.
+
+    The compensations of the block's steps run in reverse order. If you catch the exception, the
+    steps before the block stay in effect, and the workflow can continue, for example to try an
+    alternative.
 
     Examples:
         >>> from unanimity import durable
@@ -666,7 +682,7 @@ class saga:  # noqa: N801
 
 
 def sleep(seconds: float | timedelta) -> Awaitable[None]:
-    """Sleep for the given time, even for days. The sleep continues after a restart.
+    """Pause the workflow for the given time, even for days. The sleep continues after a restart.
 
     In a workflow function, `asyncio.sleep` behaves in the same way.
 
@@ -704,9 +720,10 @@ def receive(
 ) -> Awaitable[Any]:
     """Wait for a message that was sent to this run with `service.send`, and return its value.
 
-    If a message has arrived before this call, the call returns it immediately. With `kind`, such as
-    a dataclass, the value is converted to that type, and a message that does not match is skipped
-    with a warning. Raises `TimeoutError` after `timeout_seconds`.
+    If a message has arrived before this call, the call returns it immediately. If you pass a type
+    as `kind`, such as a dataclass, the value is converted to that type. A message that cannot be
+    converted is skipped with a warning. Raises `TimeoutError` if no message has arrived after
+    `timeout_seconds`.
 
     Args:
         topic: The name that the sender passes to `service.send`.
@@ -732,7 +749,11 @@ def receive(
 
 
 def now() -> datetime:
-    """Return the workflow's current time in UTC, which is the same in every replay.
+    """Return the current time in UTC. In a workflow function, use this instead of `datetime.now`.
+
+    To resume a run, for example after a crash, the service calls the workflow function again from
+    the start. This is called a replay. In a replay, each call of `now` returns the same time as it
+    did originally.
 
     This clock advances only when the workflow receives something, such as a step's result, a
     message or the end of a sleep.
@@ -753,7 +774,11 @@ def now() -> datetime:
 
 
 def random() -> _random.Random:
-    """Return the run's random number generator, which yields the same sequence on replay.
+    """Return a random number generator that is safe to use in a workflow function.
+
+    To resume a run, for example after a crash, the service calls the workflow function again from
+    the start. This is called a replay. In a replay, this generator yields the same numbers as it
+    did originally.
 
     Examples:
         >>> from unanimity import durable
@@ -769,7 +794,9 @@ def random() -> _random.Random:
 
 
 def run_id() -> str:
-    """Return the id of the current run, such as "order-7". This also works in its steps.
+    """Return the id of the current workflow run, such as "order-7".
+
+    You can call this in the workflow function, and in its steps.
 
     Examples:
         >>> from unanimity import durable
@@ -786,7 +813,11 @@ def run_id() -> str:
 
 
 def uuid4() -> UUID:
-    """Return a random UUID that is the same on replay.
+    """Return a random UUID. In a workflow function, use this instead of `uuid.uuid4`.
+
+    To resume a run, for example after a crash, the service calls the workflow function again from
+    the start. This is called a replay. In a replay, each call of `uuid4` returns the same UUID as
+    it did originally.
 
     Examples:
         >>> from unanimity import durable
@@ -802,11 +833,13 @@ def uuid4() -> UUID:
 
 
 def patched(name: str) -> bool:
-    """Whether the code change called `name` applies to this run.
+    """Return whether this run should follow the new code, after you have changed its workflow.
 
-    To change a workflow while runs are open, put the new code inside `if durable.patched(name):`.
-    The result is False for a run that had already passed this point with the old code, so that run
-    keeps following the old code. For all other runs, it is True.
+    `name` is a name that you choose for the change.
+
+    To change a workflow while some of its runs are unfinished, put the new code inside `if
+    durable.patched(name):`. The result is False for a run that had already passed this point with
+    the old code, so that run keeps following the old code. For all other runs, it is True.
 
     Examples:
         >>> from unanimity import durable
@@ -827,10 +860,10 @@ def patched(name: str) -> bool:
 
 
 def idempotency_key() -> str:
-    """Return a string that identifies the current call of a step.
+    """In a step, return a string with which an external service can recognize a repeated call.
 
-    It is the same in every attempt, and in the step's compensation. Pass it to an external service,
-    so that the service can recognize a repeated call.
+    The string identifies this call of the step. It is the same in every attempt, and in the step's
+    compensation. Pass it to a payment provider, for example, so that a retry does not charge twice.
 
     Examples:
         >>> from unanimity import durable
@@ -853,7 +886,10 @@ def idempotency_key() -> str:
 
 
 def info() -> WorkflowInfo:
-    """Describe the current run and, in a step, transaction or compensation, the current attempt.
+    """Return the name and the labels of the current workflow run, as a `WorkflowInfo`.
+
+    In a step, a transaction or a compensation, the result also has the step's name, and the number
+    of the current attempt.
 
     Examples:
         >>> from unanimity import durable
@@ -922,4 +958,8 @@ class _Logger(logging.LoggerAdapter):  # type: ignore[type-arg]
 _log = named_logger("unanimity.durable")
 _log.addFilter(_SilentInReplays())
 logger = _Logger(_log, {})
-"""A logger for workflow code. It is silent during a replay, so messages are not repeated."""
+"""A logger for workflow functions, which does not repeat messages when a run is resumed.
+
+To resume a run, the service calls the workflow function again from the start. This logger is silent
+while the function repeats the part that it has already executed.
+"""

@@ -6,7 +6,7 @@ from .._exceptions import UnanimityError
 
 
 class StepFailed(UnanimityError):
-    """A step or a workflow raised an error whose class is not loaded in this process.
+    """Raised in place of a step's or workflow's error whose class is not loaded in this process.
 
     The original exception cannot be recreated here, so you get this one instead. A rerun that
     cannot continue safely also fails with this error; see `WorkflowRun.rerun`.
@@ -24,7 +24,9 @@ class StepFailed(UnanimityError):
 
 
 class WorkflowCancelled(UnanimityError):
-    """The run was cancelled, or an operator aborted it, for example with `unanimity abort`.
+    """Raised by `WorkflowRun.result` if the run was cancelled, or if an operator aborted it.
+
+    An operator can abort a run with `unanimity abort`, for example.
 
     The run's steps were compensated, unless its pivot step, the point of no return, had already
     succeeded.
@@ -53,7 +55,9 @@ CANCELLED_TYPE = "unanimity._workflows.errors:WorkflowCancelled"
 
 
 class WorkflowTimedOut(UnanimityError):
-    """The run was cancelled because it was still open at its deadline. It counts as failed.
+    """Raised by `WorkflowRun.result` if the run did not finish within its `timeout_seconds`.
+
+    The service has then cancelled the run, and lists it as failed.
 
     Examples:
         >>> from unanimity import durable

@@ -29,7 +29,9 @@ _TIMEOUT_MAX = timedelta(days=36_500).total_seconds()
 
 
 class ServiceDraft:
-    """Changes that are collected now and applied later. Created by `CoordinationService.draft`.
+    """A set of changes that you collect outside a workflow, to be reviewed or applied later.
+
+    Create it with `service.draft(title)`. In a workflow, use `durable.Draft` instead.
 
     Examples:
         >>> stores = {"stock": MemoryStore(), "drafts": SqliteStore("drafts.db")}
@@ -64,10 +66,11 @@ class ServiceDraft:
         return self._stored
 
     async def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
+        """Add changes to the draft, by calling `function(tx, *args, **kwargs)`.
 
-        `tx` is a transaction that only records the operations that the function adds to it. They
-        take effect when the draft is applied.
+        In the function, use `tx` like a transaction, as in `tx.on("stock").put("lamp", 5)`. These
+        operations are only recorded, and take effect when the draft is applied. Returns the
+        function's result.
         """
         inner, arguments, results = checked_function(function), Arguments(args, kwargs), []
 
@@ -81,7 +84,7 @@ class ServiceDraft:
     async def propose(
         self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
     ) -> Proposal:
-        """Submit the draft for review. It is applied when it is approved.
+        """Submit the draft for review. Its changes are applied when a reviewer approves it.
 
         `reviewers` is a name that you choose for the people who decide, such as "editors". They
         find the draft with `service.drafts("editors")`. If nobody has decided after
@@ -96,7 +99,7 @@ class ServiceDraft:
         return await Proposal._read(stored, row)
 
     async def apply(self) -> None:
-        """Apply the changes without a review, exactly once.
+        """Apply the draft's changes to the stores without a review, exactly once.
 
         If the data that the changes rely on has changed since `add` was called, this raises
         `DraftOutdated` instead.

@@ -48,11 +48,15 @@ _RECORDED_COLUMNS = (
 
 @dataclass(frozen=True)
 class DraftDecision:
-    """The result of `Draft.ask`. `state` is "approved", "rejected", "expired" or "erased".
+    """The outcome of the review of a draft. `Draft.ask` returns it.
 
-    "expired" means that nobody decided within `timeout_seconds`. "erased" means that the draft
-    contained a person's data, and its content was cleared when that person's data was deleted with
-    `erase`.
+    Attributes:
+        state: "approved" or "rejected" if a reviewer has decided. "expired" if nobody decided
+            within the `timeout_seconds` of `Draft.ask`. "erased" if the draft contained a person's
+            data, and its content was cleared when that person's data was deleted with `erase`.
+        by: The name that the reviewer gave when approving or rejecting the draft.
+        at: When the draft was decided.
+        reason: The reason that the reviewer gave, if any.
 
     Examples:
         >>> from unanimity.durable import DraftDecision
@@ -67,7 +71,7 @@ class DraftDecision:
 
     @property
     def approved(self) -> bool:
-        """Whether the draft may be applied."""
+        """Whether a reviewer has approved the draft, so that you can call `Draft.apply`."""
         return self.state == "approved"
 
     def __bool__(self) -> bool:
@@ -161,10 +165,11 @@ class Draft:
         self.id = sha256(unique.encode()).hexdigest()[:32]
 
     def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
-        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result.
+        """Add changes to the draft, by calling `function(tx, *args, **kwargs)`.
 
-        `tx` is a transaction that only records the operations that the function adds to it. They
-        take effect when the draft is applied.
+        In the function, use `tx` like a transaction, as in `tx.on("stock").put("lamp", 5)`. These
+        operations are only recorded, and take effect when the draft is applied. Returns the
+        function's result.
         """
         inner = checked_function(function)
         name, shape = getattr(inner, "__name__", "add"), Shape(inner, skips_first=True)
@@ -219,8 +224,8 @@ class Draft:
     ) -> Awaitable[None]:
         """Submit the draft for review, and continue without waiting for the decision.
 
-        A reviewer's approval applies the changes, so do not call `apply`. The arguments are those
-        of `ask`.
+        A reviewer's approval applies the changes, so do not call `apply`. `reviewers` and
+        `timeout_seconds` mean the same as for `Draft.ask`.
         """
         seconds = self._submit(reviewers, timeout_seconds)
 
@@ -230,7 +235,7 @@ class Draft:
         return self._in_turn("propose", propose)
 
     def apply(self) -> Awaitable[None]:
-        """Apply the changes atomically and exactly once.
+        """Apply the draft's changes to the stores, atomically and exactly once.
 
         If the data that the changes rely on has changed since `add` was called, this raises
         `DraftOutdated` instead.

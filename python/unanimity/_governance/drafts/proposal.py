@@ -33,7 +33,9 @@ def outdated_keys(row: Row) -> Keys:
 
 
 class Proposal(Printed):
-    """A stored draft, which you can review, and then approve or reject.
+    """A draft (a set of proposed changes) that a reviewer can inspect, and approve or reject.
+
+    `service.drafts` and `service.get_draft` return these objects.
 
     The attributes show the draft as it was when you read it. They are updated when you approve or
     reject it through this object, but not when someone else does.
@@ -82,7 +84,10 @@ class Proposal(Printed):
     async def approve(
         self, *, by: str, reason: str | None = None, digest: str | None = None
     ) -> bool:
-        """Approve the draft. Returns False if it was already decided.
+        """Approve the draft in the name of the reviewer `by`.
+
+        Returns False if the draft is no longer waiting for a decision, for example because someone
+        has already decided it, or because it has expired.
 
         To ensure that the reviewer approves exactly what they saw, keep `proposal.digest`, a hash
         of the draft's content, when you show them the proposal, and pass it as `digest`. If the
@@ -100,7 +105,11 @@ class Proposal(Printed):
         return is_first
 
     async def reject(self, *, by: str, reason: str | None = None) -> bool:
-        """Reject the draft. Returns False if it was already decided."""
+        """Reject the draft in the name of the reviewer `by`, so that its changes are not applied.
+
+        Returns False if the draft is no longer waiting for a decision, for example because someone
+        has already decided it, or because it has expired.
+        """
         return await self._decide("rejected", by, reason, None)
 
     async def _decide(self, state: str, by: str, reason: str | None, digest: str | None) -> bool:
@@ -113,7 +122,8 @@ class Proposal(Printed):
         """Create a draft that undoes this applied draft, and submit it for review.
 
         The new draft goes to `reviewers`, or by default to the reviewers of this draft. Raises
-        `RevertConflict` if one of the draft's keys has changed since it was applied.
+        `RevertConflict` if data that this draft changed has been changed again since the draft was
+        applied.
         """
         await self._check_applied()
         reviewers = checked_text(reviewers or self.reviewers, "reviewers")
@@ -139,7 +149,10 @@ class Proposal(Printed):
             raise not_possible(self.id, self.state, "reverted")
 
     async def delete(self) -> None:
-        """Delete the draft and the record of its decision. Applied changes stay applied."""
+        """Delete the draft, and the record of who approved or rejected it.
+
+        If the draft's changes have already been applied to the stores, they are not undone.
+        """
         await self._stored.delete()
 
     def _view(self) -> View:

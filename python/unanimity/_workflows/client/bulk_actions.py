@@ -57,7 +57,10 @@ _MICROSECOND = timedelta(microseconds=1)
 
 @dataclass(frozen=True)
 class BulkResult:
-    """What `cancel_workflows`, `retry_workflows` or `rerun_workflows` has done, or would do.
+    """The result of a service's `cancel_workflows`, `retry_workflows` or `rerun_workflows`.
+
+    `action` is "cancel", "retry" or "rerun". If you passed `dry_run=True`, no run was changed, and
+    the counts say what the call would have done.
 
     `matched` is the number of runs that match the filters that you passed. Of these runs, `changed`
     counts those that were cancelled, retried or rerun, `skipped` those that needed no action, and

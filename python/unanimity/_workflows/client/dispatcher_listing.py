@@ -34,10 +34,16 @@ STALL_CHECK_SECONDS = 600.0
 
 @dataclass(frozen=True)
 class QueueChange:
-    """A change that an operator has made to a queue.
+    """A record of an operator pausing or resuming a queue, or changing its limits.
 
-    `action` is "pause", "resume", "override" or "clear_override". After an override, `limits` has
-    all limits that are overridden, including those that earlier overrides have set.
+    Attributes:
+        action: The `QueueHandle` method that corresponds to the change: "pause", "resume",
+            "override" or "clear_override".
+        by: The name of the person who made the change.
+        at: When the change was made.
+        reason: The reason that was given for the change, or an empty string.
+        limits: For an "override", all of the queue's limits that are then overridden, including
+            those that earlier overrides have set.
 
     Examples:
         >>> from unanimity import durable
@@ -116,12 +122,23 @@ class QueueSummary(Viewed):
 
 @dataclass(frozen=True)
 class ScheduleSummary(Viewed):
-    """The definition and the state of a schedule.
+    """Says when a schedule starts runs, and what state it is in. `Schedule.describe` returns it.
 
-    `next_time` is when the next run is due, in UTC. It is None while the schedule is paused. It is
-    in the past if that run cannot start yet, for example because the previous run has not finished.
-    `last_run` is the id of the latest scheduled run, and `is_running` says whether that run is
-    unfinished.
+    Attributes:
+        id: The id of the schedule.
+        workflow: The name of the workflow that the schedule starts.
+        cron: The schedule's cron expression, or None if it has `every_seconds` instead.
+        zone: The time zone in which `cron` is interpreted.
+        every_seconds: The interval between runs, or None if the schedule has `cron` instead.
+        missed: What the schedule does about times at which it could not start a run. With "last",
+            it starts one run, for the latest of those times. With "all", it starts a run for each.
+            With "none", it skips them.
+        is_paused: Whether the schedule is paused.
+        next_time: When the next run is due, in UTC, or None while the schedule is paused. The time
+            is in the past if that run cannot start yet, for example because the previous run has
+            not finished.
+        last_run: The id of the latest scheduled run.
+        is_running: Whether the run in `last_run` is still unfinished.
 
     Examples:
         >>> from datetime import datetime

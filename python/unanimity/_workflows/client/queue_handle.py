@@ -25,7 +25,7 @@ _LISTED_SECONDS, _POLL_SECONDS = 3.0, 0.02
 
 
 class QueueHandle:
-    """A handle with which to pause a queue, or to override its limits.
+    """A handle with which to pause a queue, or to override its limits. See `service.get_queue`.
 
     A change is stored in the journal, so it applies in every process, and survives deployments. It
     affects all runs and step attempts that the queue has not started yet.
@@ -65,11 +65,19 @@ class QueueHandle:
         return queue_of(self.name, await asyncio.to_thread(queue_in, records or "[[], []]"))
 
     async def pause(self, reason: str = "", *, by: str | None = None) -> None:
-        """Stop the queue from starting runs and step attempts. Those that have started continue."""
+        """Stop the queue from starting runs and step attempts, until you call `resume`.
+
+        Those that have already started continue.
+
+        The journal records `reason`, and `by` as the name of the person who makes the change.
+        """
         await self._change("pause", reason, by)
 
     async def resume(self, reason: str = "", *, by: str | None = None) -> None:
-        """End a pause, so that the queue starts runs and step attempts again."""
+        """Let a paused queue start runs and step attempts again.
+
+        The journal records `reason`, and `by` as the name of the person who makes the change.
+        """
         await self._change("resume", reason, by)
 
     async def override(
@@ -82,9 +90,11 @@ class QueueHandle:
         reason: str = "",
         by: str | None = None,
     ) -> None:
-        """Replace the limits that you pass, until `clear_override` is called.
+        """Change the queue's limits in all processes, until you call `clear_override`.
 
-        The limits that you omit stay as they are.
+        The limits mean the same as for `durable.Queue`. Those that you omit stay as they are.
+
+        The journal records `reason`, and `by` as the name of the person who makes the change.
         """
         if max_running == 0:
             raise InvalidRequest(
@@ -109,7 +119,10 @@ class QueueHandle:
         await self._change({"override": limits}, reason, by)
 
     async def clear_override(self, reason: str = "", *, by: str | None = None) -> None:
-        """End the override, and return to the limits that your code passes to `durable.Queue`."""
+        """Undo `override`, so that the queue again has the limits declared in its `durable.Queue`.
+
+        The journal records `reason`, and `by` as the name of the person who makes the change.
+        """
         await self._change("clear_override", reason, by)
 
     async def _check_declared(self) -> None:

@@ -77,7 +77,14 @@ class Answers:
 
 @dataclass(frozen=True)
 class PlannedStep:
-    """A step, transaction or child of a finished run, and what a rerun would do with it.
+    """One entry of a `RerunPlan`: a call that a run made, and whether a rerun would repeat it.
+
+    Attributes:
+        name: The name of the step, transaction or child workflow that the original run called.
+        kind: Whether the call was a step, a transaction or a child workflow.
+        is_reused: True if the rerun would get the recorded outcome, and False if it would execute
+            the call again.
+        reason: Why the call would be reused or executed again, such as "it was compensated".
 
     Examples:
         >>> from unanimity.durable import PlannedStep
@@ -93,11 +100,14 @@ class PlannedStep:
 
 @dataclass(frozen=True)
 class RerunPlan(Printed):
-    """What `run.rerun()` would do, if the workflow makes the same calls as before.
+    """A preview of which calls a rerun would reuse, and which it would execute again.
 
-    `id` is the id that the rerun would get. `steps` lists the calls of the original run, in order.
-    The rerun also executes any calls that the original did not get to, but the plan cannot list
-    those.
+    `run.rerun(dry_run=True)` returns it. The preview assumes that the workflow makes the same calls
+    as in the original run.
+
+    `run_id` is the id of the original run, and `id` is the id that the rerun would get. `steps`
+    lists the calls of the original run, in order. The rerun also executes any calls that the
+    original did not get to, but the plan cannot list those.
 
     A rerun normally receives the original run's messages again. However, if the rerun executes a
     call again, such as a payment, it does not receive the messages that may have been responses to
@@ -132,12 +142,12 @@ class RerunPlan(Printed):
 
     @property
     def reused(self) -> tuple[str, ...]:
-        """The names of the calls whose outcomes would be reused."""
+        """The names of the calls for which the rerun would reuse the original run's outcome."""
         return tuple(it.name for it in self.steps if it.is_reused)
 
     @property
     def to_run(self) -> tuple[str, ...]:
-        """The names of the calls that would run again."""
+        """The names of the original run's calls that the rerun would execute again."""
         return tuple(it.name for it in self.steps if not it.is_reused)
 
     def _table(self) -> Table:

@@ -59,7 +59,13 @@ _TRACEBACKS_MAX = 10
 
 @dataclass(frozen=True)
 class WorkflowFailure:
-    """A failed attempt of a step, or an error of a workflow function.
+    """An error that one attempt of a step, or a workflow function, has raised.
+
+    Attributes:
+        attempt: The number of the attempt that failed.
+        at: When the attempt failed.
+        error: The error message.
+        traceback: The error's traceback as text, or None if none was recorded.
 
     Examples:
         >>> from unanimity import durable
@@ -88,14 +94,29 @@ class WorkflowFailure:
 class WorkflowStep:
     """A step, transaction, child workflow or compensation that a run has started.
 
-    `error` and `traceback` describe the step's most recent error, and are None once the step has
-    succeeded. `failures` describes the first failed attempt and the last 20 failed attempts.
-    `errors` is a shorter form of `failures`, with a (time, error message) pair for each of the last
-    20 failed attempts.
+    `WorkflowRun.describe` returns these in `steps`.
 
-    `kind` is "step", "transaction", "child" or "compensation". `is_reused` is True if the run is a
-    rerun that took this outcome from the original run, without making the call. `checkpoint` is the
-    last recorded value that the step passed to `heartbeat`, as plain data.
+    Attributes:
+        name: The name of the step. For a compensation, it is "undo" followed by the name of the
+            step that is undone.
+        state: The state of the step: "queued", "executing", "retrying", "completed", "failed",
+            "aborted", or "parked" (waiting for an operator or for corrected code).
+        started_at: When the step started.
+        duration: How long the step took, or None if it has not finished.
+        error: The message of the step's most recent error, or None once the step has succeeded.
+        coordination_id: The id of this call. For a child workflow, it is the id of the child's run.
+        kind: What the run has started: "step", "transaction", "child" or "compensation".
+        attempts: How many times the step was tried. It is 0 if `is_reused` is True.
+        errors: A (time, error message) pair for each of the step's last 20 failed attempts.
+        next_attempt_at: If the step is waiting to be retried, when its next attempt is due.
+        traceback: The traceback of the step's most recent error, or None once the step has
+            succeeded.
+        failures: The details of the step's first failed attempt, and of its last 20 failed
+            attempts.
+        is_reused: True if the run is a rerun (see `WorkflowRun.rerun`) that took the step's outcome
+            from the original run, instead of executing the step.
+        checkpoint: The last recorded value that the step passed to `durable.heartbeat`, as plain
+            data such as dicts and lists.
 
     Examples:
         >>> from unanimity import durable
@@ -129,12 +150,15 @@ class WorkflowStep:
 
     @property
     def arguments(self) -> Any:
-        """The arguments by name, as plain data, with `***` in place of credentials."""
+        """The step's arguments by name, as plain data, with `***` in place of credentials."""
         return self._values[0]
 
     @property
     def result(self) -> Any:
-        """The result as plain data, with credentials masked. None unless the step completed."""
+        """The value that the step returned, as plain data, with `***` in place of credentials.
+
+        It is None unless the step has completed.
+        """
         return self._values[1]
 
     @cached_property
@@ -187,30 +211,50 @@ class WorkflowMessage:
 
 @dataclass(frozen=True)
 class WorkflowDescription(Drawn):
-    """A snapshot of a run. Notebooks display it as a timeline and a table of its steps.
+    """The state, steps and messages of a workflow run. `WorkflowRun.describe` returns it.
 
-    `state` is one of the states that `unanimity list --runs` shows, such as "running", "completed"
-    or "parked" (waiting for an operator or for corrected code). `message` says what the run is
-    waiting for, or why it is parked or has failed. `children` has the ids of its child workflows,
-    and if the run is itself a child, `parent` is the id of the run that started it. If the run has
-    finished, `unread` counts the messages that it never received, by topic.
+    The object is not updated as the run continues. Notebooks display it as a timeline and a table
+    of the run's steps.
 
-    `generation` counts the run's calls of `continue_as_new`. `steps` and `messages` cover only the
-    time since the last such call. `streams` counts the values published to each stream. `queue` is
-    the queue in which the run or one of its steps is waiting. If another run does the work in place
-    of this one, because of `debounce_seconds` or `join=True`, `joined` is the id of that other run.
-
-    If `message` describes an error, `traceback` shows where it was raised. `failures` lists the
-    errors that the workflow function has raised, if they parked the run or caused its steps to be
-    compensated. `stream_values` has the last 100 values of each stream. `stream_values`,
-    `arguments` and `result` hold plain data, such as dicts and lists, with `***` in place of
-    credentials.
-
-    If the run or one of its steps is waiting in a queue, `queue_position` is its estimated position
-    there, starting at 1. `process` names the process that currently has the run in memory, if there
-    is one. If this run is a rerun, `rerun_of` is the id of the original. If this run has been
-    rerun, `rerun_as` is the id of the new run. If the run had to wait in a queue, `began_at` is
-    when it began to execute. `deadline` is when the run times out.
+    Attributes:
+        id: The id of the run.
+        workflow: The name of the run's workflow.
+        state: The run's state as `unanimity list --runs` shows it, such as "running", "completed"
+            or "parked" (waiting for an operator or for corrected code).
+        message: What the run is waiting for, or why it is parked or has failed.
+        started_at: When the run was started.
+        duration: How long the run took, or None if it has not finished.
+        steps: The steps that the run has started. If the run has called `continue_as_new`, only the
+            steps since the last such call are listed.
+        waits_for: What the run is doing or waiting for, or None if it has finished.
+        messages: The messages that were sent to the run. If the run has called `continue_as_new`,
+            this covers only the time since the last such call.
+        children: The ids of the run's child workflows.
+        parent: If the run is a child workflow, the id of the run that started it.
+        labels: The labels that the run was given with `options(labels=...)`.
+        unread: If the run has finished, the number of messages that it never received, by topic.
+        generation: How many times the run has called `continue_as_new`.
+        streams: How many values the run has published with `durable.publish`, by stream name.
+        queue: The name of the queue in which the run or one of its steps is waiting, if any.
+        joined: If another run does the work in place of this one, because the workflow has
+            `debounce_seconds` or `join=True`, the id of that other run.
+        traceback: If `message` describes an error, the traceback of that error.
+        failures: The errors that the workflow function has raised, if they parked the run or caused
+            its steps to be compensated.
+        arguments: The run's arguments, as plain data such as dicts and lists, with `***` in place
+            of credentials.
+        result: The value that the workflow returned, as plain data such as dicts and lists, with
+            `***` in place of credentials.
+        stream_values: The last 100 values that the run has published to each stream, for up to 50
+            streams. They are given as plain data such as dicts and lists, with `***` in place of
+            credentials.
+        queue_position: If the run or one of its steps is waiting in a queue, its estimated position
+            there, starting at 1.
+        process: The name of the process that currently has the run in memory, if there is one.
+        rerun_of: If this run was started by `WorkflowRun.rerun`, the id of the original run.
+        rerun_as: If this run has been repeated with `WorkflowRun.rerun`, the id of the new run.
+        began_at: If the run had to wait in a queue, when it began to execute.
+        deadline: When the run times out, or None if it has no timeout.
 
     Examples:
         >>> from unanimity import durable

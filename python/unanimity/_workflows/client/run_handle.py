@@ -36,7 +36,10 @@ _Result = TypeVar("_Result")
 
 
 class WorkflowRun(Generic[_Result]):
-    """A workflow run. Any process can find it again by its `id`.
+    """A handle with which to wait for a workflow run, inspect it, or control it.
+
+    `service.start_workflow` returns it. In any process, you can get a handle for an existing run
+    with `service.get_workflow(id)`.
 
     Examples:
         >>> from unanimity import durable
@@ -55,7 +58,7 @@ class WorkflowRun(Generic[_Result]):
         self.id = id
 
     async def result(self, timeout: float | None = None) -> _Result:
-        """Wait for the run to finish, and return the function's result or raise its error.
+        """Wait for the run to finish, and return the workflow's result or raise its error.
 
         If the run has failed, the traceback of the original error is attached to the raised
         exception, as the last exception in its `__cause__` chain. If the run has not finished after
@@ -136,9 +139,10 @@ class WorkflowRun(Generic[_Result]):
     @overload
     async def latest(self, stream: str, kind: Any = Any) -> Any: ...
     async def latest(self, stream: str, kind: Any = Any) -> Any:
-        """Return the last value that the run has published to a stream, or None if there is none.
+        """Return the last value that the run has published with `durable.publish(stream, ...)`.
 
-        With `kind`, such as a dataclass, the value is converted to that type.
+        Returns None if the run has published nothing to that stream. If you pass a type as `kind`,
+        such as a dataclass, the value is converted to that type.
         """
         return await streams.latest(self._workflows, self.id, stream, kind)
 
@@ -153,18 +157,26 @@ class WorkflowRun(Generic[_Result]):
     def follow(
         self, stream: str, kind: Any = Any, *, after: int | None = None
     ) -> AsyncIterator[StreamItem[Any]]:
-        """Iterate over the values of a stream, and wait for more until the run has finished.
+        """Iterate over the values that the run publishes with `durable.publish(stream, ...)`.
 
-        To resume, pass the `position` of the last item that you have received as `after`.
+        Use this with `async for`. Each value arrives as a `StreamItem`. The loop waits for further
+        values until the run has finished.
+
+        To continue an earlier iteration, pass the `position` of the last item that you have
+        received as `after`.
         """
         return streams.follow(self._workflows, self.id, stream, kind, after)
 
     async def send(self, topic: str, value: Any = None, *, id: str | None = None) -> bool:
-        """Send the run a message, like `CoordinationService.send`."""
+        """Send a message to the run, which receives `value` from `durable.receive(topic)`.
+
+        Messages with the same `id` are delivered only once, so pass an `id` if you might repeat the
+        call. Returns False if the run has already finished.
+        """
         return await self._workflows.send(self.id, topic, value, id)
 
     async def cancel(self, reason: str = "it was cancelled") -> bool:
-        """Cancel the run, and compensate its steps.
+        """Cancel the run, and undo its steps by running their compensations.
 
         The workflow function receives `CancelledError` at the point where it is waiting. The steps
         are compensated after that.
@@ -188,10 +200,11 @@ class WorkflowRun(Generic[_Result]):
         return await self._workflows.cancel(self.id, reason)
 
     async def retry(self, reason: str = "it was retried") -> bool:
-        """Retry a parked run, or the run's parked steps. Returns False if the run has finished.
+        """Try again to continue a run that is parked, or that has parked steps.
 
         A run or a step is parked if it is waiting for an operator or for corrected code. Call this
-        after you have fixed the cause, which `describe()` reports in `message`.
+        after you have fixed the cause, which `describe()` reports in `message`. Returns False if
+        the run has already finished.
         """
         return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
 
@@ -224,7 +237,7 @@ class WorkflowRun(Generic[_Result]):
         allow: Iterable[str] = (),
         dry_run: bool = False,
     ) -> WorkflowRun[_Result] | RerunPlan:
-        """Start a new run that repeats this finished one, and reuses its completed calls.
+        """Start a new run that repeats this finished one, without repeating its completed steps.
 
         The new run, the rerun, executes the current code from the start. If it makes a call that
         this run has completed and not compensated, it gets the recorded result.
@@ -235,7 +248,8 @@ class WorkflowRun(Generic[_Result]):
         has received all of those recorded results. If the code omits one of those calls, the rerun
         fails with a `StepFailed` that says how to continue.
 
-        A run has at most one rerun, so repeating this call returns the same one.
+        A run has at most one rerun, so if you repeat this call, you get the rerun that the first
+        call started.
 
         Args:
             id: The id of the new run. By default, it is derived from this run's.

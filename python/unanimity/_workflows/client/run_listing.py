@@ -55,12 +55,23 @@ _PAGE = 200
 
 @dataclass(frozen=True)
 class WorkflowSummary:
-    """A run in a list. `service.get_workflow(run.id)` returns its handle.
+    """A short description of a workflow run. `service.list_workflows` yields one for each run.
 
-    `waits_for` says what an open run is doing or waiting for. If the run is retrying a step, has
-    failed, or is parked (waiting for an operator or for corrected code), `message` gives the
-    reason. Otherwise `message` equals `waits_for`. If the run is a child workflow, `parent` is the
-    id of the run that started it.
+    To act on the run, or to read its result, get its handle with
+    `service.get_workflow(summary.id)`.
+
+    Attributes:
+        id: The id of the run.
+        workflow: The name of the run's workflow.
+        state: The run's state as `unanimity list --runs` shows it, such as "running" or
+            "completed".
+        message: If the run is retrying a step, has failed, or is parked (waiting for an operator or
+            for corrected code), the reason. Otherwise this is normally the same as `waits_for`.
+        waits_for: What the run is doing or waiting for, or None if it has finished.
+        started_at: When the run was started.
+        duration: How long the run took, or None if it has not finished.
+        labels: The labels that the run was given with `options(labels=...)`.
+        parent: If the run is a child workflow, the id of the run that started it.
 
     Examples:
         >>> from unanimity import durable

@@ -32,7 +32,10 @@ _POLICIES = ("last", "all", "none")
 
 
 class Schedule:
-    """A schedule that starts runs of a workflow. Any process can find it again by its `id`.
+    """A handle for a schedule, which starts runs of a workflow at set times.
+
+    `service.schedule` creates a schedule and returns its handle. In any process, you can get a
+    handle for an existing schedule with `service.get_schedule(id)`.
 
     Examples:
         >>> from datetime import datetime
@@ -60,17 +63,26 @@ class Schedule:
         return found
 
     async def pause(self) -> None:
-        """Stop starting runs until `resume` is called. A run that has started continues."""
+        """Stop the schedule from starting runs, until you call `resume`.
+
+        A run that has already started continues.
+        """
         await self.describe()
         await self._send("pause")
 
     async def resume(self) -> None:
-        """End a pause. Runs that would have been due during the pause are skipped."""
+        """Let a paused schedule start runs again.
+
+        Runs that would have been due during the pause are skipped.
+        """
         await self.describe()
         await self._send("resume")
 
     async def run_now(self) -> WorkflowRun[Any]:
-        """Start an additional run, even during a pause or while a scheduled run is open."""
+        """Start an extra run of the schedule's workflow immediately, and return the run's handle.
+
+        This works even if the schedule is paused, or if its previous run has not finished.
+        """
         await self.describe()
         workflows = self._workflows
         return WorkflowRun(
@@ -78,7 +90,7 @@ class Schedule:
         )
 
     async def delete(self) -> None:
-        """Delete the schedule, if it exists. An open run continues."""
+        """Delete the schedule, if it exists. A run that it has already started continues."""
         try:
             await self._send("delete")
         except InvalidRequest as error:

@@ -128,7 +128,7 @@ async def _nothing() -> None:
 
 
 class ChildRun(Generic[_Result]):
-    """A child workflow that `durable.start_child` has started, for use inside its parent.
+    """A handle with which a workflow controls a child that it has started with `start_child`.
 
     In a synchronous workflow, call the methods without `await`.
 
@@ -153,7 +153,7 @@ class ChildRun(Generic[_Result]):
         self._task, self._is_found = task, False
 
     def result(self) -> Coroutine[Any, Any, _Result]:
-        """Wait for the child to finish, and return its result or raise its error.
+        """Wait for the child workflow to finish, and return its result or raise its error.
 
         If you stop waiting, for example because an `asyncio.timeout` expires, the child keeps
         running.
@@ -161,7 +161,10 @@ class ChildRun(Generic[_Result]):
         return cast("Coroutine[Any, Any, _Result]", awaited(partial(asyncio.shield, self._task)))
 
     def send(self, topic: str, value: Any = None) -> Awaitable[bool]:
-        """Send the child a message, exactly once. Returns False if the child has finished."""
+        """Send a message to the child workflow, which receives it with `durable.receive(topic)`.
+
+        The message is delivered exactly once. Returns False if the child has already finished.
+        """
         topic, value = limited_text(topic, "topic", NAME_MAX), plain(value, "the message")
 
         async def send() -> bool:
@@ -176,7 +179,10 @@ class ChildRun(Generic[_Result]):
         return call_closure("unanimity.send", send, _OF_HANDLE, fingerprint=content)
 
     def cancel(self, reason: str = "its parent cancelled it") -> Awaitable[bool]:
-        """Cancel the child, like `WorkflowRun.cancel`."""
+        """Cancel the child workflow, and undo its steps by running their compensations.
+
+        Returns False if the child has already finished. The rules of `WorkflowRun.cancel` apply.
+        """
         # Only a run from an earlier release can have a longer reason.
         reason = limited_text(reason, "reason")[:TEXT_MAX]
 

@@ -24,12 +24,18 @@ _IN_THREADS = (
 
 @dataclass(frozen=True)
 class WorkflowInfo:
-    """The result of `durable.info()`.
+    """Describes the workflow run and the step that are executing. `durable.info()` returns it.
 
-    In the workflow function itself, `step`, `attempt` and `checkpoint` are None. `attempt` starts
-    at 1, and also counts attempts that a crash or a shutdown has interrupted. `checkpoint` is the
-    last recorded value that an earlier attempt passed to `heartbeat`. If you call a step directly,
-    outside any workflow, `workflow` is an empty string.
+    Attributes:
+        workflow: The name of the run's workflow. If you call a step directly, outside any workflow,
+            this is an empty string.
+        labels: The labels that the run was given with `options(labels=...)`.
+        step: The name of the current step, or None in the workflow function itself.
+        attempt: The number of the step's current attempt, starting at 1, or None in the workflow
+            function itself. Attempts that a crash or a shutdown has interrupted count too.
+        checkpoint: The last recorded value that an earlier attempt of the step passed to
+            `durable.heartbeat`. It is None if there is no such value, and in the workflow function
+            itself.
 
     Examples:
         >>> from unanimity import durable

@@ -40,13 +40,15 @@ _END = 2**63 - 1
 
 @dataclass(frozen=True)
 class StreamItem(Generic[_Value]):
-    """A value in a stream. Positions start at 1.
+    """A value that a run has published with `durable.publish`. `WorkflowRun.follow` yields these.
+
+    `position` is the number of the value within its stream, starting at 1.
 
     If a step has published the value, `step` is the step's name. `call` is a number that identifies
     this call of the step within the run, and `attempt` is the number of the attempt. If a later
     item has the same `call` and a higher `attempt`, the step was retried, and the earlier items
-    come from an abandoned attempt. If the workflow function itself has published the value, all
-    three fields are None.
+    come from an abandoned attempt. If the workflow function itself has published the value, `step`,
+    `call` and `attempt` are None.
 
     Examples:
         >>> from unanimity import durable
