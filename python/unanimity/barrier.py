@@ -70,9 +70,13 @@ class Named(Protocol):
 
 
 class First:
-    """The value of a `with barrier(...)` block. It is true if the step runs for the first time.
+    """Says whether a step is being executed for the first time. `barrier` gives it to you.
 
-    Set `result` in the first execution. If the step is called again, `result` has that value.
+    In `with barrier(...) as first`, `first` is true in the first execution, and false in a repeated
+    call.
+
+    Set `first.result` in the first execution. If the step is called again, `first.result` has the
+    value that you set then.
 
     Examples:
         >>> import sqlite3
@@ -274,10 +278,11 @@ class Barrier:
 
 
 def barrier(connection: Any, request: Named, work: Work = "execute", *, scope: str = "") -> Barrier:
-    """Record a step in your open transaction, and report whether this is its first execution.
+    """Keep a saga step from changing your database twice, even if the step is called twice.
 
-    The service can call a step more than once. The barrier writes a row for the step in your
-    database transaction, so that you can skip the work in a repeated call:
+    The service can call a step more than once. The barrier writes a row for the step in your open
+    database transaction. The value of the `with` block, `first`, is false if that row already
+    exists, so that you can skip the work in a repeated call:
 
         with connection:                                    # sqlite3: commits or rolls back
             with barrier(connection, request) as first:

@@ -40,7 +40,14 @@ _SAGA = CoordinationType.SAGA_ORCHESTRATION
 
 @dataclass(frozen=True, init=False)
 class SagaStep:
-    """A step of a saga. Pass it in `after` to make later steps depend on it.
+    """A step that you have added to a `Saga`. `Saga.step` and `Saga.pivot` return it.
+
+    To make a later step wait for this one, list this object in the later step's `after` argument.
+
+    Attributes:
+        operation_id: The id of the step.
+        index: The position of the step in the order in which the steps were added, starting at 0.
+        saga: The saga that the step belongs to.
 
     Examples:
         >>> saga = Saga("trip-1")
@@ -113,7 +120,7 @@ class Saga(Drawn):
 
     @property
     def operations(self) -> list[dict[str, Any]]:
-        """The operations, in the form used by the request."""
+        """The saga's steps as dicts, in the format of `CoordinationRequest.operations`."""
         return snapshot([{**it, "store": str(it["store"])} for it in self._operations])
 
     @overload
@@ -152,22 +159,24 @@ class Saga(Drawn):
         max_retries: int | None = None,
         timeout_seconds: float | None = None,
     ) -> SagaStep:
-        """Add a step: either a store operation, or a call of a step function.
+        """Add a step to the saga: either an operation on a store, or a call of a step function.
 
         A step function is a function that you have decorated with `Participant.step`. To add a call
         of the step function `charge`, write `saga.step(charge.bind("ann", amount=90))`.
 
         Args:
             store: The name of a store, or the result of a step function's `bind(...)`.
-            type: The type of the operation. Omit it for a step function.
-            fields: The fields of the operation. Omit them for a step function.
-            id: The operation id. By default, it is derived from the saga's id.
+            type: The name of the store's operation, such as "put". Omit it for a step function.
+            fields: The arguments of the operation, such as `{"key": "12A", "value": "Ann"}`. Omit
+                them for a step function.
+            id: The step's id, which becomes its `operation_id`. By default, it is the saga's id
+                followed by the step's position, as in "trip-1:0".
             after: The steps, or step ids, that must finish first. Defaults to the previous step.
             compensation: The operation that undoes this step. Pass None if there is nothing to
                 undo, or omit it if the store has its own compensation for the operation, as a
                 `Participant` can.
-            max_retries: The maximum number of retries. Defaults to 3.
-            timeout_seconds: The timeout for each attempt.
+            max_retries: How many times the step is retried if it fails. Defaults to 3.
+            timeout_seconds: How long each attempt of the step may take.
         """
         if isinstance(store, StepCall):
             if type is not None or fields is not None:
@@ -208,7 +217,9 @@ class Saga(Drawn):
 
     @same_signature(step)
     def pivot(self, *arguments: Any, **options: Any) -> SagaStep:
-        """Add the pivot, the saga's point of no return. It needs no compensation.
+        """Add the saga's pivot: the step after whose success the saga can no longer be undone.
+
+        A pivot needs no compensation.
 
         The arguments are the same as for `step`. If the pivot's last attempt fails with an error
         such as a timeout, the service cannot know whether the pivot took effect. If you have given
@@ -230,11 +241,15 @@ class Saga(Drawn):
         max_retries: int | None = None,
         timeout_seconds: float | None = None,
     ) -> _Offered:
-        """Return an object whose methods are a store's operations. Calling one adds a step.
+        """Add a step by calling a store's operation as a method, as in `saga.on(store).put(...)`.
 
-        The arguments are the same as for `step`, except that `compensation` is a function. That
-        function receives an object with the same methods, and must call the method that undoes the
-        step.
+        This returns an object that has a method for each of the store's operations. Calling such a
+        method adds the operation to the saga as a step. With `is_pivot=True`, the step is added as
+        with `pivot`.
+
+        The other arguments are the same as for `step`, except that `compensation` is a function.
+        That function receives an object with the same methods, and must call the method that undoes
+        the step.
 
         Examples:
             >>> seats = MemoryStore("seats")
@@ -266,12 +281,14 @@ class Saga(Drawn):
         return cast("_Offered", _methods_of(store, add))
 
     def check(self, stores: Mapping[str, Any] | None = None) -> None:
-        """Validate the saga. Raises `InvalidRequest` if it cannot run.
+        """Check the saga's definition without running it. Raises `InvalidRequest` if it is invalid.
 
-        If you pass a service's `stores`, this also checks that they can compensate each step. A
-        step that you have added with `on` or `bind` refers to a store object, not to a name. If
-        that object is in `stores`, this call sets the step's store name to the object's key in
-        `stores`.
+        If you pass `service.stores` as `stores`, this also checks that those stores can compensate
+        each step.
+
+        A step that you have added with `on` or `bind` refers to a store object, and a service can
+        know that object by any name. If you pass `stores`, such a step from then on uses the name
+        that its store has in `stores`.
         """
         for operation in self._operations if stores is not None else ():
             store = operation["store"]
@@ -288,7 +305,8 @@ class Saga(Drawn):
     ) -> CoordinationRequest:
         """Return the saga as a request that you can pass to `service.coordinate_transaction`.
 
-        This first calls `check()`, without the stores. The arguments are those of `run`.
+        This first validates the saga with `check()`, and raises `InvalidRequest` if it is invalid.
+        The arguments are those of `run`.
         """
         self.check()
         return self._request(self.operations, timeout_seconds, consistency_level, metadata)
@@ -329,7 +347,7 @@ class Saga(Drawn):
         metadata: dict[str, Any] | None = None,
         check: bool = False,
     ) -> CoordinationResult:
-        """Run the saga and return its result. With `check=True`, raise unless it committed.
+        """Run the saga on `service`, wait for it, and return a `CoordinationResult`.
 
         If a saga with the same id and steps was already submitted, its steps are not run again. The
         call waits for that saga to finish, if necessary, and returns its result.
@@ -338,10 +356,11 @@ class Saga(Drawn):
             service: The service that has the saga's stores.
             timeout_seconds: The saga is aborted if it has not finished within this time, unless its
                 pivot has already completed.
-            consistency_level: With "strong", the saga locks the keys of its steps until it has
-                finished. With "session" or "eventual", it takes no locks.
+            consistency_level: With "strong", the saga locks the keys that its steps change, until
+                it has finished. With "session" or "eventual", it takes no locks.
             metadata: Your own data, which the journal keeps with the saga.
-            check: Whether to raise an exception if the saga does not commit.
+            check: Whether to raise an exception if the saga does not commit. By default, you get a
+                result in that case too, and have to check its `outcome`.
         """
         self.check(service.stores)
         # `request` would validate the saga again, so it is called only if a subclass overrides it.
@@ -368,11 +387,17 @@ class Saga(Drawn):
         return result.raise_for_state() if check else result
 
     def to_text(self, record: Any = None) -> str:
-        """Draw the saga as text. To show its progress, pass the result of `service.describe`."""
+        """Return a text diagram of the saga's steps.
+
+        To show the progress of each step too, pass the result of `service.describe` as `record`.
+        """
         return saga_picture.text(self.coordination_id, self._operations, record)
 
     def to_svg(self, record: Any = None) -> str:
-        """Draw the saga as SVG. To show which steps ran, pass the result of `service.describe`."""
+        """Return an SVG diagram of the saga's steps.
+
+        To show which steps have run, pass the result of `service.describe` as `record`.
+        """
         return saga_picture.svg(self.coordination_id, self._operations, record)
 
     def _view(self) -> View:

@@ -32,7 +32,9 @@ _LOG = logger("unanimity")
 def database_store(
     using: str = "default", **options: Any
 ) -> blocking.PostgresStore | blocking.SqliteStore | blocking.MySqlStore:
-    """Create a store for a database in Django's settings, for use with `atomic`.
+    """Create a store for one of the databases in Django's `DATABASES`, for use with `atomic`.
+
+    `using` is the alias of the database.
 
     `options` are passed to `PostgresStore`, `SqliteStore` or `MySqlStore`. `atomic` does not
     support MySQL, so write to a `MySqlStore` with `tx.on(store).execute(...)` instead. During

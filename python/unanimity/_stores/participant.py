@@ -35,7 +35,10 @@ Handler = Callable[[OperationRequest], Any]
 
 
 class ParticipantOperation:
-    """A registered operation. Calling it calls the underlying function.
+    """A function that you have registered with the decorator `Participant.operation`.
+
+    You can still call it like the original function. To register the function that undoes it, use
+    its `compensation` decorator.
 
     Examples:
         >>> mails = Participant("mails")
@@ -126,21 +129,28 @@ class Participant(IStorageStore):
 
     @property
     def operations(self) -> dict[str, ParticipantOperation]:
-        """The registered operations, by type."""
+        """The functions that are registered with this store, by the name of their operation."""
         return dict(self._operations)
 
     @property
     def compensable_operations(self) -> Collection[str]:  # type: ignore[override]
-        """The operation types that have a registered compensation."""
+        """The names of this store's operations for which a compensation is registered."""
         return [type for type, found in self._operations.items() if found.undo is not None]
 
     @property
     def compensation_types(self) -> Collection[str] | None:  # type: ignore[override]
-        """The types that an operation's `compensation` dict may name: all registered operations."""
+        """The names of the operations that a saga may use to undo a step on this store.
+
+        You can give any registered operation as the "type" in a step's `compensation` dict.
+        """
         return list(self._operations)
 
     def operation(self, type: str) -> Callable[[Handler], ParticipantOperation]:
-        """Return a decorator that registers a function for operations of this type."""
+        """Return a decorator that registers a function as this store's operation named `type`.
+
+        For example, a function decorated with `@store.operation("charge")` is called for each
+        operation whose "type" is "charge". It receives an `OperationRequest`.
+        """
         _checked_name(type, "the operation type")
 
         def register(handler: Handler) -> ParticipantOperation:
@@ -156,7 +166,7 @@ class Participant(IStorageStore):
         return register
 
     def step(self, function: Callable[_Parameters, _Result]) -> StepFunction[_Parameters, _Result]:
-        """A decorator that registers a function as an operation with the function's name.
+        """A decorator that registers a function as an operation of this store, under its own name.
 
         The function takes ordinary parameters instead of an `OperationRequest`.
 
@@ -192,7 +202,10 @@ class Participant(IStorageStore):
         return current_request()
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
-        """Call the function that is registered for the operation's type."""
+        """Execute an operation, by calling the function that is registered for its "type".
+
+        The service calls this method, for example for each step of a saga that uses this store.
+        """
         type = request.operation["type"]
         found = self._operations.get(type)
         if found is None:

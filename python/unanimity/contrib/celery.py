@@ -86,7 +86,9 @@ class TaskStore(Participant):
 
 
 def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
-    """Create a request that sends a task. In async code, use this instead of `send_after_commit`.
+    """Create a `CoordinationRequest` that sends a Celery task.
+
+    In async code, use this instead of `send_after_commit`.
 
     Pass the request to the `outbox` method of your database's store, as in
     `await rows.outbox(connection, request)`. The task is then sent if the connection's open
@@ -207,13 +209,14 @@ def _has_same_classes(one: Any, other: Any) -> bool:
 
 
 def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> Any:
-    """Send a task as soon as the connection's open transaction commits, and only if it does.
+    """Send a Celery task once your database transaction commits, and never if it rolls back.
 
     `connection` is your own synchronous connection to a SQLite, PostgreSQL or MySQL database, such
     as a SQLAlchemy session, a driver's connection or the alias of a Django database. The call
     writes the task to that database's outbox, a table of requests that start once your transaction
     has committed. To deliver the task, a service needs a `TaskStore`, and a store for that database
-    with `serves_outbox=True`. For the other arguments, see `task_request`. Returns Celery's
+    with `serves_outbox=True`. `signature` is the task with its arguments, such as
+    `send_receipt.s(7)`, and `store` is the name of the `TaskStore` in the service. Returns Celery's
     AsyncResult.
 
     In a `service.transaction` block whose `coordination_type` is `SAGA_ORCHESTRATION`, you can pass
@@ -264,7 +267,9 @@ _OUTBOX = Blocking.wrap(_Outbox())
 
 
 def attempt_id(task: Any) -> str:
-    """Return an id for the current attempt of a `bind=True` task, to use as a `coordination_id`.
+    """Return an id for the current attempt of a Celery task, to use as a `coordination_id`.
+
+    Declare the task with `bind=True`, and pass its `self` as `task`.
 
     If a task is redelivered because its worker died before acknowledging it, the id is the same, so
     its changes are not applied twice. Each retry of the task gets a new id.
@@ -283,9 +288,9 @@ def attempt_id(task: Any) -> str:
 
 
 def serve_in_workers(service: sync.CoordinationService) -> None:
-    """Start the service in every process in which a Celery worker runs tasks.
+    """Start `service` in every process in which a Celery worker runs tasks.
 
-    This works with all of Celery's pools. Call it in the module that defines the Celery
+    This works with all of Celery's pools. Call this function in the module that defines the Celery
     application. If a database is unavailable when a worker starts, the service keeps trying in the
     background.
 

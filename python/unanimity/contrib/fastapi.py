@@ -26,7 +26,7 @@ __all__ = ["BlockingService", "Service", "get_service", "service_lifespan"]
 
 
 async def get_service(connection: HTTPConnection) -> CoordinationService:
-    """Return the application's service.
+    """A FastAPI dependency that returns the service that `service_lifespan` has created.
 
     To use another service in a test, override this dependency in `app.dependency_overrides`.
 
@@ -40,7 +40,10 @@ async def get_service(connection: HTTPConnection) -> CoordinationService:
 
 
 Service = Annotated[CoordinationService, Depends(get_service)]
-"""Annotate a parameter of an `async def` endpoint with this type to receive the service."""
+"""Annotate a parameter of an `async def` endpoint with this type to receive the service.
+
+FastAPI then passes the `CoordinationService` that `service_lifespan` has created.
+"""
 
 
 async def _get_blocking_service(service: Service) -> sync.CoordinationService:

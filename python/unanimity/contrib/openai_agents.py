@@ -42,7 +42,7 @@ _DIGITS = 12
 
 
 class MemorySession:
-    """An OpenAI Agents SDK session that keeps its items in a unanimity `Memory`.
+    """An OpenAI Agents SDK session that stores a conversation in a unanimity `Memory`.
 
     `memory` is a `unanimity.memory.Memory` or a `unanimity.sync.Memory`.
 
@@ -61,7 +61,10 @@ class MemorySession:
     """
 
     session_settings: Any = None
-    """The session's settings, which the SDK sets."""
+    """The OpenAI Agents SDK's settings for this session.
+
+    If they have a `limit`, `get_items` uses it as its default.
+    """
 
     def __init__(
         self, session_id: str, memory: Memory | sync.Memory, *, subject: str | None = None
@@ -74,7 +77,10 @@ class MemorySession:
         self._prefix = f"{session_id}/"
 
     async def get_items(self, limit: int | None = None) -> list[Any]:
-        """Return the items in order. With `limit`, return only the most recent ones."""
+        """Return the conversation's items, such as messages and tool calls, oldest first.
+
+        If you pass `limit`, only that many of the most recent items are returned.
+        """
         if limit is None:
             limit = getattr(self.session_settings, "limit", None)
         found = list((await self._either.run("get_items", self._stored)).values())
@@ -82,18 +88,18 @@ class MemorySession:
         return [_item_of(fact) for fact in chosen]
 
     async def add_items(self, items: Sequence[Any]) -> None:
-        """Append items atomically."""
+        """Append items, such as messages, to the conversation. Either all are stored or none."""
         if items:
             await self._either.run(
                 "add_items", partial(self._add_all, list(map(self._fact_of, items)))
             )
 
     async def pop_item(self) -> Any:
-        """Remove and return the last item, or return None if there is none."""
+        """Remove and return the conversation's last item. Returns None if it has no items."""
         return await self._either.run("pop_item", partial(self._change, self._pop))
 
     async def clear_session(self) -> None:
-        """Delete all items."""
+        """Delete all items of this conversation, such as its messages, from the `Memory`."""
         await self._either.run("clear_session", partial(self._change, self._clear))
 
     def _turn(self) -> Turn:

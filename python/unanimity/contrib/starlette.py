@@ -34,10 +34,10 @@ def service_lifespan(
     *,
     drain_seconds: float | None = None,
 ) -> Callable[[Any], AbstractAsyncContextManager[dict[str, Any]]]:
-    """Create the `lifespan` for an application that uses a service.
+    """Return a Starlette or FastAPI `lifespan` that starts and closes a `CoordinationService`.
 
-    `make_service` is called each time the application starts. The service is started before the
-    first request, and closed after the last one.
+    `make_service` is your function that creates the service. It is called each time the application
+    starts. The service is started before the first request, and closed after the last one.
 
     The application starts even if a store's server is unavailable. Transactions that need that
     store are aborted until the server is back.
@@ -46,8 +46,8 @@ def service_lifespan(
     application still starts, but the service does not. The service keeps trying in the background.
     Until it succeeds, each use of the service raises the error that prevents it from starting.
 
-    At shutdown, running steps get `drain_seconds` to finish (default: `timeouts.drain_seconds`).
-    You can nest this lifespan inside your own:
+    At shutdown, running steps get `drain_seconds` to finish. If you omit that argument, the
+    service's setting `timeouts.drain_seconds` applies. You can nest this lifespan inside your own:
 
         @asynccontextmanager
         async def lifespan(app):
@@ -87,7 +87,9 @@ def service_lifespan(
 
 
 def service_of(connection: HTTPConnection) -> CoordinationService:
-    """Return the service of the application that is handling this request or WebSocket.
+    """Return the application's `CoordinationService`, given a request or a WebSocket.
+
+    This is the service that `service_lifespan` has created.
 
     Examples:
         >>> from unanimity.contrib.starlette import service_of

@@ -31,7 +31,10 @@ KEPT, BROKEN, NOT_THERE, VOLATILE, NOT_RUN = "kept", "broken", "not there", "vol
 
 
 def duty_names() -> list[str]:
-    """Return the names of the duties, the rules that `check_store` tests, in the order of testing.
+    """Return the names of the rules, called duties, that `check_store` tests a store against.
+
+    The names are in the order in which they are tested. To test only some duties, pass their names
+    to `check_store` as `only`.
 
     Examples:
         >>> from unanimity.testing import duty_names
@@ -43,7 +46,11 @@ def duty_names() -> list[str]:
 
 @dataclass(frozen=True)
 class DutyResult:
-    """The result of testing one duty, that is, one of the rules that a store must follow.
+    """The result of testing a store against one of the rules, called duties, of `check_store`.
+
+    Attributes:
+        duty: The name of the rule, such as "commit".
+        promise: What the rule requires, such as "committed changes can be read".
 
     Examples:
         >>> from unanimity.testing import acheck_store
@@ -55,16 +62,18 @@ class DutyResult:
     duty: str
     promise: str
     state: str
-    """One of "kept", "broken", "not there", "volatile" or "not run".
+    """The result of the test: "kept", "broken", "not there", "volatile" or "not run".
+
+    "kept" means that the store follows the rule, and "broken" that it violates the rule.
 
     "not there" means that the store lacks the method or feature that the duty is about. "volatile"
     means that the duty is about durability, and the store has `is_volatile` set. "not run" means
     that the test was skipped, for the reason in `note`.
     """
     note: str = ""
-    """An explanation of the state."""
+    """An explanation of `state`, such as why the test was skipped."""
     history: tuple[str, ...] = ()
-    """For a broken duty, the calls and responses that demonstrate the violation."""
+    """If the store violates the rule, the calls and responses that demonstrate the violation."""
 
     def __bool__(self) -> bool:
         return self.state != BROKEN
@@ -72,7 +81,9 @@ class DutyResult:
 
 @dataclass(frozen=True)
 class StoreReport:
-    """The results of `check_store`. Prints as a table.
+    """The report of `check_store`, with a `DutyResult` for each rule that it has tested.
+
+    If you print the report, it is formatted as a table.
 
     Examples:
         >>> from unanimity.testing import acheck_store
@@ -88,19 +99,19 @@ class StoreReport:
 
     @property
     def broken(self) -> list[DutyResult]:
-        """The results of the broken duties."""
+        """The results for the rules that the store violates."""
         return [result for result in self.duties if result.state == BROKEN]
 
     @property
     def is_kept(self) -> bool:
-        """True if the store violates no duty."""
+        """True if the store violates none of the rules that were tested."""
         return not self.broken
 
     def __bool__(self) -> bool:
         return self.is_kept
 
     def table(self) -> str:
-        """Format the report with one line per duty."""
+        """Return the report as text, with one line for each rule that `check_store` has tested."""
         width = max((len(result.duty) for result in self.duties), default=0)
         lines = [f"store '{self.store_name}', seed {self.seed}"]
         for result in self.duties:
@@ -113,7 +124,10 @@ class StoreReport:
 
 
 class DutyBroken(AssertionError):
-    """A store violates a duty. `result` is the first broken duty, and `report` has all results.
+    """Raised by `check_store` if the store violates one of the rules, called duties, that it tests.
+
+    The attribute `result` is the `DutyResult` of the first violated rule, and `report` has the
+    results for all rules.
 
     Examples:
         >>> from unanimity.testing import DutyBroken, acheck_store
@@ -168,8 +182,9 @@ def check_store(
             a nested function, the crash tests are skipped.
         *arguments: The arguments for `make_store`, which must be JSON values or paths.
         words: A `StoreWords` that tells the tests how to write and read a value in your store.
-        only: The names of the duties to check. Defaults to all of them.
-        seed: The random seed. Pass the seed from a report to repeat the same choices.
+        only: The names of the duties to check, from `duty_names()`. Defaults to all of them.
+        seed: The seed for the tests' random choices. To repeat the choices of an earlier test, pass
+            the seed that its report shows.
         call_seconds: The timeout of each call to the store.
 
     Examples:

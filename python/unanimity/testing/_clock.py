@@ -29,7 +29,9 @@ def skip_time(service: CoordinationService, seconds: float) -> Coroutine[Any, An
 @overload
 def skip_time(service: BlockingService, seconds: float) -> None: ...
 def skip_time(service: Any, seconds: float) -> Any:
-    """Advance the clock of a service's runs by `seconds`, and fire the timers that become due.
+    """In a test, move the clock of a service's workflow runs forward by `seconds`.
+
+    Sleeps and timeouts that would end within that time end without your having to wait for them.
 
     Returns once every run has finished or is waiting again, for example for a message or a later
     timer. The delays between retries are skipped too. The code inside steps, and locks, still use

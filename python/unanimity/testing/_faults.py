@@ -57,7 +57,9 @@ def allow_killing() -> None:
 
 
 class FaultInjected(StoreError):
-    """An injected fault dropped a request or its response.
+    """The error of a store call whose request or response a test has dropped.
+
+    `Faults.drop` and `Faults.drop_answer` cause this error, to simulate a network failure.
 
     Examples:
         >>> from unanimity.testing import FaultInjected, faults
@@ -75,7 +77,7 @@ class FaultInjected(StoreError):
 
 
 class Held:
-    """Controls the calls that `Faults.hold` pauses.
+    """A handle for the store calls that `Faults.hold` pauses.
 
     Use `await held.reached()` to wait until a call is paused, and `held.release()` to let it
     continue.
@@ -106,7 +108,7 @@ class Held:
         await self._reached.wait()
 
     def release(self) -> None:
-        """Let the waiting calls, and all later ones, continue."""
+        """Let the store calls that `Faults.hold` has paused continue, and pause no further ones."""
         self._released.set()
 
     async def passed(self) -> None:
@@ -177,30 +179,64 @@ class Faults:
 
     @property
     def store(self) -> Any:
-        """The wrapped store, if there is only one."""
+        """The store to pass to your service, if you have called `faults` with a single store.
+
+        It is a wrapper around your store that injects the faults.
+        """
         (store,) = self.stores.values()
         return store
 
     def delay(self, point: str, seconds: float, *, nth: int = 1, times: int | None = 1) -> None:
-        """Delay a call to the store by `seconds`."""
+        """Make a call from the service to a store wait for `seconds` before it reaches the store.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
+        """
         self._add(point, "delay", nth, times, seconds)
 
     def hold(self, point: str, *, nth: int = 1, times: int | None = 1) -> Held:
-        """Pause a call to the store until you call `release()` on the returned `Held`."""
+        """Pause a call to a store until you call `release()` on the returned `Held`.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
+        """
         held = Held()
         self._add(point, "hold", nth, times, held)
         return held
 
     def drop(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
-        """Drop the request. The store never receives it, but the service cannot know that."""
+        """Simulate a request that is lost on its way from the service to a store.
+
+        The store is not called. The service gets a `FaultInjected` error, and cannot tell whether
+        the store has executed the call.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
+        """
         self._add(point, "drop", nth, times)
 
     def drop_answer(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
-        """Drop the response. The store executes the call, but the service cannot know that."""
+        """Simulate a response that is lost on its way from a store to the service.
+
+        The store executes the call. The service gets a `FaultInjected` error instead of the
+        response, and cannot tell whether the store has executed the call.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
+        """
         self._add(point, "drop_answer", nth, times)
 
     def duplicate(self, point: str, *, nth: int = 1, times: int | None = 1) -> None:
-        """Call the store twice in a row, and use the second response."""
+        """Simulate a request that reaches a store twice. The service gets the second response.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
+        """
         self._add(point, "duplicate", nth, times)
 
     def fail(
@@ -211,7 +247,11 @@ class Faults:
         nth: int = 1,
         times: int | None = 1,
     ) -> None:
-        """Make a call fail without reaching the store.
+        """Make a call from the service to a store fail, without calling the store.
+
+        `point` names a kind of call and a store, as in "prepare:stock"; see `Faults`. The fault
+        begins at the `nth` such call, and affects `times` calls, or all later ones if `times` is
+        None.
 
         If `error` is an exception, the call raises it. If it is a string, a "prepare" call votes
         "ABORT" with that message, and "list" and "apply" calls raise it as a `StoreError`. The
@@ -222,15 +262,27 @@ class Faults:
         self._add(point, "fail", nth, times, error)
 
     def crash_before(self, point: str, *, nth: int = 1) -> None:
-        """Kill this process before the store is called."""
+        """Simulate a crash: kill this process just before the service calls a store.
+
+        `point` names a kind of call and a store, as in "commit:stock"; see `Faults`. The process is
+        killed at the `nth` such call. Use this in a scenario of `replay`, or with `faults(...,
+        may_kill=True)`. Otherwise it raises `ConfigError`.
+        """
         self._add_crash(point, "crash_before", nth)
 
     def crash_after(self, point: str, *, nth: int = 1) -> None:
-        """Kill this process after the store is called, before the engine receives the response."""
+        """Simulate a crash: kill this process just after a store has executed a call.
+
+        The service does not receive the store's response.
+
+        `point` names a kind of call and a store, as in "commit:stock"; see `Faults`. The process is
+        killed at the `nth` such call. Use this in a scenario of `replay`, or with `faults(...,
+        may_kill=True)`. Otherwise it raises `ConfigError`.
+        """
         self._add_crash(point, "crash_after", nth)
 
     def clear(self) -> None:
-        """Remove all faults, and release any held calls."""
+        """Remove all faults that you have added, and release the calls that `hold` has paused."""
         for rule in self._rules:
             if rule.kind == "hold":
                 rule.value.release()
@@ -238,7 +290,7 @@ class Faults:
 
     @property
     def unreached(self) -> list[str]:
-        """The faults that were added, but that no call has triggered."""
+        """The faults that you have added, but that no call to a store has triggered yet."""
         return [f"{rule.kind} {rule.point}" for rule in self._rules if not rule.fired]
 
     def _add_crash(self, point: str, kind: str, nth: int) -> None:

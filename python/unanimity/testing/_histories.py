@@ -29,7 +29,9 @@ _LISTED_MAX = 20
 
 
 class HistoryMismatch(AssertionError):
-    """The code does not match recorded runs. `problems` has the reason for each run, by its id.
+    """Raised by `replay_histories` if your workflow code no longer matches some recorded runs.
+
+    The attribute `problems` maps the id of each such run to a description of the difference.
 
     Examples:
         >>> from unanimity.testing import HistoryMismatch
@@ -57,7 +59,11 @@ def replay_histories(
     stores: Mapping[str, Any] | None = None,
     ignore_others: bool = False,
 ) -> list[str]:
-    """Replay the runs in a file from `unanimity export --histories`, and return their ids.
+    """Test that your current workflow code can resume runs that were recorded earlier.
+
+    Export the runs to a file with `unanimity export --histories`. This function calls each run's
+    workflow function again with the recorded results, and returns the ids of the runs that it has
+    replayed.
 
     If the current code makes different calls than a recorded run did, this raises
     `HistoryMismatch`, which names the call and its line. Aborted runs are skipped, because an abort

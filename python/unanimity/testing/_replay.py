@@ -34,7 +34,7 @@ Named = Callable[..., Any] | str
 
 @dataclass(frozen=True)
 class ReplayResult:
-    """The outcome of the check after a crash at one point.
+    """The result of one crash test of `replay`, which kills the process at `point`.
 
     Examples:
         >>> from unanimity.testing import ReplayResult
@@ -44,10 +44,11 @@ class ReplayResult:
 
     point: str
     state: str
-    """"holds", "broken" or "not reached".
+    """The result of the crash test: "holds", "broken" or "not reached".
 
-    "holds" means that the check passed, and "broken" that the check or the scenario failed. "not
-    reached" means that the scenario finished without passing this point, so no crash was tested.
+    "holds" means that your `check` function passed after the crash, and "broken" that `check` or
+    `scenario` failed. "not reached" means that the scenario finished without passing this point, so
+    no crash was tested.
     """
     note: str = ""
     """If the state is "broken", the last part of the process's error output."""
@@ -58,7 +59,9 @@ class ReplayResult:
 
 @dataclass(frozen=True)
 class ReplayReport:
-    """The results for all crash points. Prints as a table.
+    """The report of `replay`, with a `ReplayResult` for each point at which it tested a crash.
+
+    If you print the report, it is formatted as a table.
 
     Examples:
         >>> from unanimity.testing import ReplayReport, ReplayResult
@@ -74,17 +77,17 @@ class ReplayReport:
 
     @property
     def broken(self) -> list[ReplayResult]:
-        """The results for which the check failed."""
+        """The results of the crash tests in which your `check` or `scenario` function failed."""
         return [result for result in self.results if result.state == BROKEN]
 
     @property
     def reached(self) -> list[str]:
-        """The points at which the process was killed."""
+        """The names of the crash points that the scenario reached, and at which it was killed."""
         names = [result.point for result in self.results if result.state != NOT_REACHED]
         return [name for name in names if name != _NO_CRASH]
 
     def table(self) -> str:
-        """Format the report with one line per point."""
+        """Return the report as text, with one line for each crash point and its result."""
         width = max(len(result.point) for result in self.results)
         lines = [f"  {result.point:<{width}}  {result.state}" for result in self.results]
         return "\n".join(["result after a crash at each point", *lines])
@@ -94,7 +97,9 @@ class ReplayReport:
 
 
 class ReplayBroken(AssertionError):
-    """The check failed after a crash. `report` has the results for all points.
+    """Raised by `replay` if your `check` function fails after a crash, or your `scenario` fails.
+
+    The attribute `report` has the results for all crash points.
 
     Examples:
         >>> from unanimity.testing import ReplayBroken, replay
@@ -145,7 +150,7 @@ def replay(
             that a workflow writes. By default, a crash is tested only the first time that the
             scenario reaches each point. With 2, another test crashes the second time, and so on.
             With None, a crash is tested every time.
-        seconds: The timeout of each process.
+        seconds: How long each child process may take to run `scenario` or `check`.
 
     Examples:
         >>> from unanimity.testing import replay

@@ -25,14 +25,22 @@ class StepTraceback(NamedTuple):
 
 @dataclass(frozen=True)
 class StepRecord:
-    """What one step of a saga did, and when.
+    """What one step of a saga did, and when. `service.describe` returns these in `steps`.
 
-    `state` is "pending", "executing", "completed", "failed", "compensating", "compensated" or
-    "parked". `result` is the operation's return value, or None if it returned nothing or has not
-    completed. `redrives` has an entry for each time that an operator retried the step, with the
-    reason, the operator's name and the time. `tracebacks` has the first and the latest traceback of
-    the step and of its compensation, each as `(work, attempt, text)`, where `work` is "execute" or
-    "compensate".
+    Attributes:
+        operation_id: The id of the step.
+        state: The state of the step: "pending", "executing", "completed", "failed", "compensating",
+            "compensated", or "parked" (waiting for an operator).
+        attempts: How many times the step was tried.
+        compensation_attempts: How many times the step's compensation was tried.
+        result: The value that the step's operation returned, or None if it returned nothing or has
+            not completed.
+        note: The message of the step's last error, if there is one.
+        redrives: An entry for each time that an operator retried the step, with the reason, the
+            operator's name and the time.
+        tracebacks: The first and the latest traceback of the step, and those of its compensation.
+            Each is a tuple `(work, attempt, text)`, in which `work` is "execute" for the step
+            itself, or "compensate" for its compensation.
 
     Examples:
         >>> service = memory_service(["flights"])
@@ -71,7 +79,10 @@ class StepRecord:
         return cls(**{**fields_in(row, cls), "note": note, "tracebacks": tracebacks})
 
     def moments(self) -> list[tuple[datetime, str]]:
-        """Return what happened to the step, as (time, description) pairs."""
+        """Return when the step and its compensation started and ended, as (time, text) pairs.
+
+        The text says what happened at that time, such as "flight started" for the step "flight".
+        """
         # The outcome of a parked step can be unknown.
         done = self.state if self.state in ("failed", "parked") else "completed"
         error = f": {self.note}" if self.note and done != "completed" else ""

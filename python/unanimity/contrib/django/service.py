@@ -49,10 +49,10 @@ if hasattr(os, "register_at_fork"):
 
 
 def get_service() -> sync.CoordinationService:
-    """Return this process's service.
+    """Return the Django project's `CoordinationService`. Each process has its own.
 
-    If there is none yet, this creates it by calling the function that the UNANIMITY_SERVICE setting
-    names.
+    If this process has none yet, this creates it by calling the function that the Django setting
+    `UNANIMITY_SERVICE` names.
 
     Examples:
         >>> from unanimity.contrib.django import get_service
@@ -92,7 +92,9 @@ def _make_service() -> sync.CoordinationService:
 
 
 def close_service() -> None:
-    """Close this process's service, if there is one. The next use creates a new one.
+    """Close the service that `get_service` has created in this process, if there is one.
+
+    The next call of `get_service` or `atomic` creates a new service.
 
     Examples:
         >>> from unanimity.contrib.django import close_service
