@@ -455,16 +455,21 @@ class CoordinationContext:
 
 @dataclass
 class Event:
-    """One event in a stream.
+    """An event that an event-sourced transaction has appended to the journal.
+
+    Each event belongs to a stream, which is the sequence of events about one thing, such as an
+    account. A store's `apply_event` receives these objects, and `service.read_stream` returns them.
 
     Attributes:
-        stream_id: The stream that the event belongs to, such as an account.
+        stream_id: The id of the stream that the event belongs to, such as an account's id.
         version: The event's number within its stream, starting at 1.
-        event_type: The "type" of the operation that appended it.
-        data: The "data" of that operation.
-        metadata: The "metadata" of that operation.
-        global_position: The event's number across all streams. It is never reused, so a projection
-            can save it to recognize a repeated event.
+        event_type: The kind of event, such as "deposited". It is the "type" of the operation that
+            appended the event.
+        data: The event's content, from the "data" field of the operation that appended the event.
+        metadata: Additional information, from the "metadata" field of the operation that appended
+            the event.
+        global_position: The event's number across all streams. It is never reused, so a store's
+            `apply_event` can save it to recognize an event that is delivered again.
         recorded_at: When the event was appended, in UTC.
 
     Examples:
