@@ -74,8 +74,9 @@ def converted_request(request: object) -> CoordinationRequest:
 
 def _is_unchanged(given: object, base: type, methods: Iterable[str]) -> bool:
     """Whether no subclass overrides these methods, so the engine can use the native object."""
+    # A proxy passes `isinstance` although its type lacks the methods. It must see their calls.
     own = type(given)
-    return all(getattr(own, name) is getattr(base, name) for name in methods)
+    return all(getattr(own, name, None) is getattr(base, name) for name in methods)
 
 
 def _warn_of_patches(given: object, methods: Iterable[str]) -> None:

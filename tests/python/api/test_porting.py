@@ -619,3 +619,48 @@ def test_a_blank_address_is_reported(tmp_path):
     with warned(0):
         environment = {"UNANIMITY_DATABASE_CONNECTION_STRING": "postgresql://db/app"}
         CoordinationConfig.from_yaml("a.yaml", environment=environment)
+
+
+class Proxy:
+    """Passes `isinstance` for the object that it wraps, like `wrapt.ObjectProxy`."""
+
+    def __init__(self, wrapped):
+        self.wrapped, self.used = wrapped, set()
+
+    @property
+    def __class__(self):
+        return type(self.wrapped)
+
+    def __getattr__(self, name):
+        self.used.add(name)
+        return getattr(self.wrapped, name)
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+async def test_a_built_in_store_and_lock_manager_are_called_through_a_proxy(is_durable, tmp_path):
+    store = Proxy(FileStore(tmp_path / "rows") if is_durable else MemoryStore())
+    async with unanimity.LocalLockManager() as locks:
+        service = CoordinationService({"rows": store}, None, Proxy(locks), journal="memory:")
+        async with service:
+            store.used.clear()
+            async with service.transaction() as tx:
+                tx.on("rows").put("key", b"one")
+            assert await store.get("key") == b"one"
+    assert {"prepare_transaction", "commit_transaction"} <= store.used
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=TypeError,
+    reason="a signature does not tell where a constructor passes its *args and **kwargs",
+)
+def test_from_config_passes_through_a_subclass_to_the_constructor_of_the_interface():
+    class Five(CoordinationService):
+        def __init__(self, stores, consensus, lock_manager, event_bus, metrics_collector):
+            super().__init__(stores, consensus, lock_manager, event_bus, metrics_collector)
+
+    class PassesOn(Five):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+
+    PassesOn.from_config({"journal": "memory:"}, {})
