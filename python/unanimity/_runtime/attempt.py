@@ -114,9 +114,19 @@ class Interrupted(Exception):
 class UserCode:
     """Marks a function for the engine, so that its calls are the attempts of a group."""
 
-    def __init__(self, function: Callable[..., Any], group: AttemptGroup, name: str) -> None:
-        """Wrap a function, which has this name in messages."""
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        group: AttemptGroup,
+        name: str,
+        is_success: Callable[[Any], bool] | None = None,
+    ) -> None:
+        """Wrap a function, which has this name in messages.
+
+        `is_success` judges the results of a function that can also fail without raising.
+        """
         self.function, self.group, self.__qualname__ = function, group, name
+        self.is_success = is_success
         _install_hooks()
 
 
@@ -211,6 +221,7 @@ class Attempt:
     deadline: float | None = None
     """When it times out, by the `monotonic` clock."""
     _gathers: Gathers | None = None
+    _is_success: Callable[[Any], bool] | None = None
     _is_interrupted = False
     _deadline = float("inf")
     _name = ""
@@ -252,7 +263,7 @@ class Attempt:
         if group.is_stopped and not group.has(parent):
             raise Interrupted
         self.group, self.parent, self._name = group, parent, code.__qualname__
-        self.code_type = type(code)
+        self.code_type, self._is_success = type(code), code.is_success
         context.run(CURRENT.set, self)
         return code.function
 
@@ -308,6 +319,8 @@ class Attempt:
         """Called when the function has finished. Responds once its tasks and threads have too."""
         is_first, self._has_returned, group = not self._has_returned, True, self.group
         if group is not None and (self._threads or self._gathers):
+            if is_first and not self.has_failed:
+                self.has_failed = self._has_caught_failure(outcome)
             awaited = self._left_tasks() or self._awaited_threads()
             if awaited and not (self.is_read_only and group._abandon(awaited, self.loop)):
                 group.running.add(self)
@@ -431,6 +444,16 @@ class Attempt:
             this = ref(self)
             self._gathers = Gathers(self._name, self.task, lambda it: it.get(CURRENT) is this())
         self._gathers.note(gathering)
+
+    def _has_caught_failure(self, result: object) -> bool:
+        """Whether the function has returned a failure, while a `gather` has left work running."""
+        if self._is_success is None or self._gathers is None or not self._gathers.has_left_work():
+            return False
+        try:
+            return not self._is_success(result)
+        except Exception:
+            # The engine cannot read this result either, and reports that.
+            return True
 
     def _left_tasks(self) -> list[Any]:
         """Return the tasks of its `gather` that a failed attempt must wait for."""

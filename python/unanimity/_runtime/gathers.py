@@ -65,6 +65,11 @@ class Gathers:
             unstarted = frozenset(id(it) for it in gathering._children if _is_unstarted(it))
             self._calls[gathering] = _Call(ref(caller), unstarted)
 
+    def has_left_work(self) -> bool:
+        """Whether a call has ended before one of its tasks or futures, such as a thread's."""
+        ended = (it for it in live_members(self._calls) if it.done())
+        return any(not child.done() for it in ended for child in it._children)
+
     def left(self, deadline: float) -> list[asyncio.Task[Any]]:
         """Return the tasks to wait for, and cancel them at the `monotonic` time `deadline`.
 

@@ -483,6 +483,27 @@ _STEP_METHODS = frozenset(("execute_operation", "compensate_operation", "apply_e
 _RECOVERY_METHODS = ("commit_transaction", "abort_transaction", "list_prepared_transactions")
 
 
+def _has_succeeded(result: object) -> bool:
+    return getattr(result, "status", None) == "SUCCESS"
+
+
+def _has_applied(result: object) -> bool:
+    if isinstance(result, (CommitResult, OperationResult)):
+        return _has_succeeded(result)
+    return not isinstance(result, AbortResult)
+
+
+# The results that the engine accepts as a success, as in `callbacks/answers.rs`.
+_IS_SUCCESS: dict[str, Callable[[Any], bool]] = {
+    "prepare_transaction": lambda it: getattr(it, "vote", None) in ("COMMIT", "READ_ONLY"),
+    "commit_transaction": _has_succeeded,
+    "abort_transaction": lambda it: it is None or it is True or _has_succeeded(it),
+    "execute_operation": _has_succeeded,
+    "compensate_operation": _has_succeeded,
+    "apply_event": _has_applied,
+}
+
+
 @dataclass(frozen=True)
 class PythonStore:
     """Adapts any Python object to the engine's store interface."""
@@ -543,7 +564,8 @@ class PythonStore:
         methods: dict[str, tuple[object, bool]] = {}
         for own, call in found.items():
             code = RecoveryCode if own in _RECOVERY_METHODS else UserCode
-            methods[own] = (code(call, group, f"store '{name}': {own}()"), is_async(call))
+            marked = code(call, group, f"store '{name}': {own}()", _IS_SUCCESS.get(own))
+            methods[own] = (marked, is_async(call))
         return cls(
             name,
             methods,

@@ -2,17 +2,26 @@
 
 import asyncio
 import gc
+import sys
+import threading
 import weakref
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timezone
+from types import SimpleNamespace
 
 import pytest
 
 from unanimity import (
+    AbortResult,
+    CommitResult,
+    CoordinationRequest,
     CoordinationService,
+    CoordinationType,
     LocalLockManager,
     LockAcquisitionResult,
     MemoryStore,
+    OperationResult,
+    PrepareResult,
     durable,
 )
 from unanimity._runtime import attempt, cleanup
@@ -196,3 +205,153 @@ async def test_the_expired_lease_of_acquire_lock_is_logged(caplog):
     async with LocalLockManager() as locks:
         result = await locks.acquire_lock("job", "exclusive", "worker", lease_seconds=0.05)
         await until(lambda: result.lock_id in caplog.text)
+
+
+class Catching:
+    """A store in which the first call of one method catches an error, and returns `result`."""
+
+    store_name, compensable_operations = "rows", ("add",)
+
+    def __init__(self, method, result, work):
+        self.method, self.result, self.work = method, result, work
+
+    async def answer(self, method, usual):
+        if method != self.method:
+            return usual
+        self.method = None
+        with suppress(ConnectionError):
+            await self.work()
+        return self.result
+
+    async def prepare_transaction(self, request):
+        return await self.answer("prepare", PrepareResult("rows", "COMMIT"))
+
+    async def commit_transaction(self, transaction_id):
+        return await self.answer("commit", CommitResult("rows", "SUCCESS"))
+
+    async def abort_transaction(self, transaction_id):
+        return await self.answer("abort", None)
+
+    async def execute_operation(self, request):
+        return await self.answer("execute", OperationResult("rows", "SUCCESS"))
+
+    async def compensate_operation(self, request):
+        return await self.answer("compensate", OperationResult("rows", "SUCCESS"))
+
+    async def apply_event(self, event):
+        return await self.answer("apply", None)
+
+
+@asynccontextmanager
+async def attempt_that_returns(method, result, work):
+    """Yield the attempt of a store's method, once that has returned."""
+    attempts = []
+
+    async def noted():
+        attempts.append(attempt.CURRENT.get())
+        await work()
+
+    class Last(Catching):
+        async def prepare_transaction(self, request):
+            await until(lambda: store.has_voted)
+            return PrepareResult("last", "ABORT")
+
+    class First(Catching):
+        has_voted = False
+
+        async def prepare_transaction(self, request):
+            self.has_voted = True
+            return await super().prepare_transaction(request)
+
+    store = First(method, result, noted)
+    refusal = OperationResult("last", "FAILED", retryable=False)
+    stores = {"rows": store, "last": Last("execute", refusal, fail)}
+    names = ["rows", "last"] if method in ("abort", "compensate") else ["rows"]
+    kind = {
+        "execute": CoordinationType.SAGA_ORCHESTRATION,
+        "compensate": CoordinationType.SAGA_ORCHESTRATION,
+        "apply": CoordinationType.EVENT_SOURCING,
+    }.get(method, CoordinationType.TWO_PHASE_COMMIT)
+    fields = {"stream": "k", "data": {}} if method == "apply" else {"key": "k"}
+    operations = [{"store": it, "type": "add", **fields} for it in names]
+    async with CoordinationService(stores, journal="memory:") as service:
+        request = CoordinationRequest("order", kind, names, operations)
+        outcome = asyncio.ensure_future(service.coordinate_transaction(request))
+        await until(lambda: attempts and attempts[0]._has_returned)
+        yield attempts[0]
+        await outcome
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+@pytest.mark.parametrize(
+    ("method", "result", "waits"),
+    [
+        ("prepare", PrepareResult("rows", "ABORT"), True),
+        ("prepare", None, True),
+        ("prepare", PrepareResult("rows", "COMMIT"), False),
+        ("prepare", PrepareResult("rows", "READ_ONLY"), False),
+        ("commit", CommitResult("rows", "FAILED"), True),
+        ("commit", CommitResult("rows", "SUCCESS"), False),
+        ("abort", AbortResult("rows", "FAILED"), True),
+        ("abort", None, False),
+        ("execute", OperationResult("rows", "FAILED"), True),
+        ("execute", SimpleNamespace(status="FAILED"), True),
+        ("execute", OperationResult("rows", "SUCCESS"), False),
+        ("compensate", OperationResult("rows", "FAILED"), True),
+        ("compensate", OperationResult("rows", "SUCCESS"), False),
+        ("apply", OperationResult("rows", "FAILED"), True),
+        ("apply", None, False),
+    ],
+)
+async def test_only_a_returned_failure_waits_for_its_gather(method, result, waits, in_thread):
+    release, others = threading.Event(), []
+
+    async def work():
+        start = asyncio.get_running_loop().run_in_executor
+        other = start(None, release.wait, PATIENCE) if in_thread else until(release.is_set)
+        others.append(asyncio.ensure_future(other))
+        await asyncio.gather(*others, fail())
+
+    async with attempt_that_returns(method, result, work) as returned:
+        has_waited = not returned.is_over
+        release.set()
+        await asyncio.gather(*others)
+        await until(lambda: returned.is_over)
+    assert has_waited == waits
+
+
+async def test_a_returned_failure_whose_gather_has_ended_leaves_its_background_thread():
+    release = threading.Event()
+
+    async def work():
+        asyncio.get_running_loop().run_in_executor(None, release.wait, PATIENCE)
+        await asyncio.gather(fail())
+
+    async with attempt_that_returns("prepare", PrepareResult("rows", "ABORT"), work) as returned:
+        has_waited = not returned.is_over
+        release.set()
+    assert not has_waited
+
+
+@pytest.mark.xfail(
+    sys.version_info < (3, 12),
+    strict=True,
+    raises=AssertionError,
+    reason="a runnable task does not reveal its context, so its creator is unknown",
+)
+async def test_a_retry_waits_for_a_task_that_was_running_before_its_gather(monkeypatch):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.05)
+    tasks = []
+
+    async def spin():
+        while True:
+            await asyncio.sleep(0)
+
+    async def work():
+        if not tasks:
+            tasks.append(asyncio.create_task(spin()))
+            await asyncio.sleep(0)
+            await asyncio.gather(*tasks, fail())
+        return not tasks[0].cancel()
+
+    assert await result_of(work)
