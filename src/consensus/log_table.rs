@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
-use crate::consensus::{Consensus, DecisionStatus, Proposal};
+use crate::consensus::{Consensus, DecisionStatus, Proposal, Verdict};
 use crate::db::decision_table::{DecisionTable, Row, Then};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
@@ -90,18 +90,22 @@ impl Consensus for Logged {
     }
 
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>) {
+        self.read_verdict(id, reply.from_answer(|verdict: Verdict| verdict.status));
+    }
+
+    fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
         let (rows, own_id, runtime) = (Arc::clone(&self.rows), id.clone(), self.runtime.clone());
-        let logged = Reply::new(move |status: DecisionStatus| {
-            let DecisionStatus::Decided { decision, .. } = status else {
-                return reply.send(status);
+        let logged = Reply::new(move |verdict: Verdict| {
+            let DecisionStatus::Decided { decision, .. } = verdict.status else {
+                return reply.send(verdict);
             };
             // A node responds to a read while its replica is locked.
             runtime.spawn_boxed(async move {
                 let row = rows.row(&own_id, decision, None);
-                rows.table.write(row, Box::new(move || reply.send(status)));
+                rows.table.write(row, Box::new(move || reply.send(verdict)));
             });
         });
-        self.consensus.read(id, logged);
+        self.consensus.read_verdict(id, logged);
     }
 }
 

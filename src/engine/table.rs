@@ -104,6 +104,8 @@ pub(crate) struct Entry {
     pub(crate) is_foreign: bool,
     /// The latest known time at which no store had committed it, once it is being decided.
     pub(crate) decided_at: Option<Timestamp>,
+    /// The decision that it has last proposed to the consensus service.
+    pub(crate) proposed: Option<Decision>,
     pub(crate) locks: HeldLocks,
     pub(crate) origin: Origin,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
@@ -147,6 +149,7 @@ impl Entry {
             store_identities: Vec::new(),
             is_foreign: false,
             decided_at: None,
+            proposed: None,
             locks: HeldLocks::default(),
             origin: Origin::default(),
             queued_keys: None,
@@ -159,6 +162,11 @@ impl Entry {
             stepped_at: Timestamp::PAST,
             timer: None,
         }
+    }
+
+    /// The time in its begin record.
+    pub(crate) fn begin_time(&self) -> Timestamp {
+        self.recorded_at.unwrap_or_else(|| self.machine.began_at())
     }
 
     pub(crate) fn id(&self) -> &CoordinationId {

@@ -55,7 +55,7 @@ pub(crate) struct KeyOrder {
 }
 
 pub(crate) fn change_of(entry: &Entry) -> Change {
-    (entry.recorded_at.unwrap_or_else(|| entry.machine.began_at()), entry.id().clone())
+    (entry.begin_time(), entry.id().clone())
 }
 
 impl KeyOrder {

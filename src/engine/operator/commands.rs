@@ -27,15 +27,15 @@ use std::sync::Arc;
 
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
-use crate::consensus::{Consensus, DecisionStatus, Proposal};
+use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal};
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
 use crate::protocol::operator::{self, Rejection, redrive_reason};
+use crate::protocol::reused_id::Reader;
 use crate::protocol::{Input, ProtocolError};
 
 use super::queries::found_result;
@@ -45,6 +45,7 @@ use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
 use crate::engine::planted::Bug;
 use crate::engine::recovery::followers::Follower;
+use crate::engine::stores::calls::evidence_of;
 use crate::engine::table::{Entry, SlotKey};
 use crate::engine::visibility::Lookup;
 use crate::engine::{Coordinator, Found, Waiter};
@@ -331,8 +332,9 @@ impl Core {
             return self.record_abort(&id, epoch, record, reply);
         };
         let this = self.this.clone();
+        let begin = Begin::new(self.ports.journal.cluster(), stored.created_at);
         self.ports.runtime.spawn_boxed(async move {
-            if !wins_abort(&*consensus, &id).await {
+            if !wins_abort(&*consensus, &id, begin).await {
                 return reply.send(Ok(false));
             }
             match Self::running(&this) {
@@ -384,14 +386,15 @@ impl Core {
 }
 
 /// Proposes to abort, and returns whether that is the decision of the consensus service.
-async fn wins_abort(consensus: &dyn Consensus, id: &CoordinationId) -> bool {
+async fn wins_abort(consensus: &dyn Consensus, id: &CoordinationId, begin: Begin) -> bool {
     // Only the owner knows the votes.
-    let evidence = Value::Map(vec![("votes".into(), Value::Map(Vec::new()))]);
+    let evidence = evidence_of(Vec::new(), &begin);
     let proposal = answer_of(|reply| consensus.propose(id, Decision::Abort, evidence, reply)).await;
     if proposal == Proposal::Taken {
         return true;
     }
-    let status = answer_of(|reply| consensus.read(id, reply)).await;
+    let reader = Reader { begin, proposed: Some(Decision::Abort), is_vetoed: false };
+    let status = reader.status(answer_of(|reply| consensus.read_verdict(id, reply)).await);
     matches!(status, DecisionStatus::Decided { decision: Decision::Abort, .. })
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::failpoint;
-use crate::consensus::{DecisionStatus, Proposal};
+use crate::consensus::{BEGIN_KEY, Begin, DecisionStatus, Proposal, Verdict};
 use crate::journal::removal::is_erasure_note;
 use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
@@ -16,9 +16,10 @@ use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::size::shortened;
 use crate::model::step::{StepAnswer, TransientCause, Work};
-use crate::model::value::Value;
+use crate::model::value::{self, Value};
 use crate::observe::{Activity, Alert, Severity};
 use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
+use crate::protocol::reused_id::Reader;
 use crate::protocol::two_phase::timeout_for_store;
 use crate::protocol::{Effect, Input, TwoPhaseCall};
 
@@ -178,7 +179,8 @@ impl EngineState {
         };
         let stopwatch = core.stopwatch(entry.machine.request());
         if let Effect::Propose { decision } = effect {
-            let evidence = evidence(entry);
+            entry.proposed = Some(decision);
+            let evidence = evidence(core, entry);
             let reply = core.reply(move |core, answer| {
                 let taken = answer == Proposal::Taken;
                 core.note_consensus(taken);
@@ -187,14 +189,23 @@ impl EngineState {
             });
             consensus.propose(entry.id(), decision, evidence, reply);
         } else {
-            let reply = core.reply(move |core, status| {
+            let (id, reader) = (entry.id().clone(), reader(core, entry));
+            let reply = core.reply(move |core, verdict: Verdict| {
+                if reader.is_of_another(&verdict) {
+                    tracing::warn!(
+                        coordination = %id,
+                        "the consensus service has the decision of an earlier coordination with \
+                         this id, so only the journal records the new decision"
+                    );
+                }
+                let status = reader.status(verdict);
                 if status != DecisionStatus::Open {
                     core.note_consensus(status != DecisionStatus::Unknown);
                 }
                 core.observe_decision_read(stopwatch.as_ref(), &status);
                 core.post_input(key, Input::DecisionRead(status));
             });
-            consensus.read(entry.id(), reply);
+            consensus.read_verdict(entry.id(), reply);
         }
     }
 
@@ -306,12 +317,25 @@ pub(crate) fn failpoint_subject(call: &str, store: &str) -> String {
     if failpoint::is_armed() { format!("{call}:{store}") } else { String::new() }
 }
 
-/// The votes, which are sent to the consensus service with a proposed decision.
-pub(super) fn evidence(entry: &Entry) -> Value {
+/// The votes and the begin, which are sent to the consensus service with a proposed decision.
+pub(super) fn evidence(core: &Core, entry: &Entry) -> Value {
     let view = entry.machine.view();
     let votes = view.stores.iter().map(|store| {
         let vote = store.vote.as_deref().map_or(Value::Null, Value::from);
         (store.store.as_str().into(), vote)
     });
-    Value::Map(vec![("votes".into(), Value::Map(votes.collect()))])
+    evidence_of(votes.collect(), &Begin::new(core.ports.journal.cluster(), entry.begin_time()))
+}
+
+pub(crate) fn evidence_of(votes: Vec<value::Entry>, begin: &Begin) -> Value {
+    let begin = Value::from(begin.to_string().as_str());
+    Value::Map(vec![("votes".into(), Value::Map(votes)), (BEGIN_KEY.into(), begin)])
+}
+
+fn reader(core: &Core, entry: &Entry) -> Reader {
+    Reader {
+        begin: Begin::new(core.ports.journal.cluster(), entry.begin_time()),
+        proposed: entry.proposed,
+        is_vetoed: entry.machine.view().stores.iter().any(|it| it.vote.as_deref() == Some("ABORT")),
+    }
 }

@@ -101,7 +101,7 @@ impl EngineState {
             consensus,
             id: entry.id().clone(),
             decision,
-            evidence: evidence(entry),
+            evidence: evidence(core, entry),
         };
         let (attempting, attempted) = watch::channel(());
         let waiters = std::mem::take(&mut entry.waiters).into_iter();

@@ -72,6 +72,7 @@ pub mod operator;
 pub mod replica;
 pub mod restore;
 pub mod retry;
+pub mod reused_id;
 pub mod saga;
 pub mod service_record;
 pub mod snapshot;

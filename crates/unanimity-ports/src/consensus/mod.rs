@@ -11,6 +11,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
 pub use crate::protocol::DecisionStatus;
+pub use crate::protocol::reused_id::{BEGIN_KEY, Begin, Verdict};
 
 /// The result of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +31,12 @@ impl Lost for Proposal {
 impl Lost for DecisionStatus {
     fn lost() -> Self {
         Self::Unknown
+    }
+}
+
+impl Lost for Verdict {
+    fn lost() -> Self {
+        Self { status: DecisionStatus::Unknown, begin: None }
     }
 }
 
@@ -57,4 +64,9 @@ pub trait Consensus: Send + Sync {
 
     /// Reads the decision of a coordination.
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>);
+
+    /// Like [`Self::read`], with the [`BEGIN_KEY`] of the evidence if the service keeps that.
+    fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
+        self.read(id, reply.from_answer(|status| Verdict { status, begin: None }));
+    }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
-use unanimity::consensus::DecisionStatus;
+use unanimity::consensus::{BEGIN_KEY, Begin, DecisionStatus, Verdict};
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::intervention::Contradiction;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
@@ -208,7 +208,13 @@ pub(crate) fn ids_of(
     Ok(names.iter().filter_map(|name| CoordinationId::new(name).ok()).collect())
 }
 
-pub(crate) fn decision_status_of(answer: &Bound<'_, PyAny>) -> DecisionStatus {
+pub(crate) fn verdict_of(answer: &Bound<'_, PyAny>) -> Verdict {
+    let begin = answer.get_item("evidence").and_then(|evidence| evidence.get_item(BEGIN_KEY));
+    let begin = begin.ok().and_then(|begin| begin.extract::<String>().ok());
+    Verdict { status: decision_status_of(answer), begin: begin.as_deref().and_then(Begin::parse) }
+}
+
+fn decision_status_of(answer: &Bound<'_, PyAny>) -> DecisionStatus {
     if answer.is_none() {
         return DecisionStatus::Open;
     }

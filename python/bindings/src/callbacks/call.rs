@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
-use unanimity::base::reply::Reply;
+use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::sync::lock;
-use unanimity::consensus::{DecisionStatus, Proposal};
+use unanimity::consensus::{Proposal, Verdict};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
@@ -26,7 +26,7 @@ use unanimity::model::value::Value;
 use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, PrepareCall};
 
 use crate::callbacks::answers::{
-    acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
+    acknowledgement_of, done_of, ids_of, step_answer_of, verdict_of, vote_of,
 };
 use crate::callbacks::prepare_health::PrepareHealth;
 use crate::errors;
@@ -112,7 +112,7 @@ pub(crate) enum CallReply {
     Applied(Reply<StepAnswer>),
     List(Reply<Result<Vec<CoordinationId>, ParticipantError>>),
     Proposal(Reply<Proposal>),
-    DecisionStatus(Reply<DecisionStatus>),
+    Verdict(Reply<Verdict>),
     /// For an event handler, whose result is ignored. The reply gets its failure, if any.
     Handled(Box<dyn FnOnce(Option<StepAnswer>) + Send>),
     /// For any other result.
@@ -487,7 +487,7 @@ impl PendingCall {
                 let taken = answer.is_truthy().unwrap_or(false);
                 reply.send(if taken { Proposal::Taken } else { Proposal::NotTaken });
             }
-            CallReply::DecisionStatus(reply) => reply.send(decision_status_of(answer)),
+            CallReply::Verdict(reply) => reply.send(verdict_of(answer)),
             CallReply::Handled(then) => then(None),
             CallReply::Callback(callback) => callback(Ok(answer)),
         }
@@ -569,7 +569,7 @@ impl PendingCall {
             }
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
-            CallReply::DecisionStatus(reply) => reply.send(DecisionStatus::Unknown),
+            CallReply::Verdict(reply) => reply.send(Verdict::lost()),
             CallReply::Handled(then) if passes(&IS_CLOSED, error) => {
                 then(Some(StepAnswer::Transient { message, cause: TransientCause::Paused }));
             }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
 use unanimity::base::waits::LatestError;
-use unanimity::consensus::{Consensus, DecisionStatus, Proposal};
+use unanimity::consensus::{Consensus, DecisionStatus, Proposal, Verdict};
 use unanimity::events::EventSink;
 use unanimity::model::event::CoordinationEvent;
 use unanimity::model::ids::CoordinationId;
@@ -61,7 +61,11 @@ impl Consensus for PythonConsensus {
     }
 
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>) {
-        let reply = CallReply::DecisionStatus(reply);
+        self.read_verdict(id, reply.from_answer(|verdict: Verdict| verdict.status));
+    }
+
+    fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
+        let reply = CallReply::Verdict(reply);
         self.read.call(Argument::Id(id.clone()), CONSENSUS_TIMEOUT, reply);
     }
 }

@@ -47,6 +47,9 @@ class IConsensusService(ABC):
     async def get_consensus_status(self, coordination_id: str) -> dict[str, Any] | None:
         """Return the final decision as a dict with the key "decision", or None if there is none.
 
+        If you can, also return the decision's evidence, under the key "evidence". The service uses
+        it to recognize the decision of an earlier request that had the same id.
+
         Args:
             coordination_id: The id that was passed to `propose_coordination_decision`.
         """

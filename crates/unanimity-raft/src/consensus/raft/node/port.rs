@@ -16,7 +16,7 @@ use crate::cluster::{
     self, Adoptions, ClusterError, JournalStores, ReplicaListener, ReplicaReader, ReplicatedLog,
 };
 use crate::consensus::raft::state_machine::PendingCall;
-use crate::consensus::{Consensus, DecisionStatus, Proposal};
+use crate::consensus::{BEGIN_KEY, Begin, Consensus, DecisionStatus, Proposal, Verdict};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
@@ -153,16 +153,22 @@ impl Consensus for RaftNode {
     }
 
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>) {
+        self.read_verdict(id, reply.from_answer(|verdict: Verdict| verdict.status));
+    }
+
+    fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
         let id = id.clone();
         let reader = move |replica: Result<&Replica, ClusterError>| {
-            reply.send(match cluster::query(replica, |replica| replica.decision(&id)) {
-                Err(_) => DecisionStatus::Unknown,
-                Ok(None) => DecisionStatus::Open,
-                Ok(Some(made)) => DecisionStatus::Decided {
-                    decision: made.decision,
-                    read_only: read_only_in(&made.evidence),
-                },
-            });
+            let (status, begin) = match cluster::query(replica, |replica| replica.decision(&id)) {
+                Err(_) => (DecisionStatus::Unknown, None),
+                Ok(None) => (DecisionStatus::Open, None),
+                Ok(Some(made)) => {
+                    let (decision, read_only) = (made.decision, read_only_in(&made.evidence));
+                    let begin = made.evidence.get(BEGIN_KEY).and_then(Value::as_text);
+                    (DecisionStatus::Decided { decision, read_only }, begin.and_then(Begin::parse))
+                }
+            };
+            reply.send(Verdict { status, begin });
         };
         ReplicatedLog::read(self, Box::new(reader));
     }
