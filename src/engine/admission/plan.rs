@@ -169,6 +169,7 @@ impl Core {
         let key = worker.map(WorkflowWorker::key_parameter).unwrap_or_default();
         let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue), &key);
         let (timeout, joins) = worker.map_or((None, false), |it| (it.timeout(), it.joins()));
+        let joins = joins || self.joins_elsewhere(&request);
         let machine = machine.with_workflow_defaults(timeout, joins);
         let code = worker.map(WorkflowWorker::code).unwrap_or_default();
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());

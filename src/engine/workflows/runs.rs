@@ -127,6 +127,12 @@ impl Core {
         self.own_workers().any(|(store, _)| *store == request.stores[0] || request.is_dispatcher())
     }
 
+    /// Whether this process lacks the run's workflow, and its workers have declared that it joins.
+    pub(crate) fn joins_elsewhere(&self, request: &CoordinationRequest) -> bool {
+        !self.has_code_for(request)
+            && self.rosters.latest().is_some_and(|it| it.joins(&request.operations[0].kind))
+    }
+
     pub(crate) fn role_for(&self, request: &CoordinationRequest, is_new: bool) -> Role {
         let is_unserved = || {
             let roster = self.rosters.latest();

@@ -231,6 +231,31 @@ async def test_a_run_that_times_out_leaves_the_full_time_to_the_next() -> None:
         assert await second.result(PATIENCE) == ["a", "a"]
 
 
+@on_one_journal
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_the_timeout_of_a_start_with_a_message_waits_for_a_worker(
+    on_journal: NewService, is_remote: bool
+) -> None:
+    called = durable.remote("chat").options(timeout_seconds=600) if is_remote else chat
+    async with on_journal(workflows=[chat]):
+        pass
+    async with on_journal(workflows=[]) as web:
+        first = await say(web, "a", "a", workflow=called)
+        await say(web, "b", "b", workflow=called)
+        if not is_remote:
+            # Only a run that has the key is lent messages.
+            await until_it_has(first, "b 0")
+        await until_suspended(web, "a")
+        # This is the time at which a process without the code would cancel the run.
+        assert (await web._describe("a"))._run["deadline"] is None
+        outage_end = datetime.now(timezone.utc)
+        async with on_journal(workflows=[chat]):
+            await shows(first, "says")
+            assert (await first.describe()).deadline >= outage_end + timedelta(seconds=600)
+            last = await say(web, "bye", "bye", workflow=called)
+            assert await last.result(PATIENCE) == ["a", "a", "b"]
+
+
 @pytest.mark.parametrize("continues", [False, True])
 async def test_a_restart_has_the_full_time_but_a_continuation_does_not(continues: bool) -> None:
     @durable.workflow(key="user", join=True, timeout_seconds=600)

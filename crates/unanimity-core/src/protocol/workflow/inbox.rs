@@ -291,7 +291,7 @@ impl Workflow {
             | MessageBody::Schedule(_)
             | MessageBody::Compact => {}
             MessageBody::Notice { queue, ticket, notice } => {
-                return self.noticed(time, queue, *ticket, notice);
+                return self.noticed(queue, *ticket, notice);
             }
             MessageBody::Abort { reason } => self.abort(reason.clone(), None, effects),
             MessageBody::Retry { call, reason } => self.redrive(*call, reason.as_ref()),

@@ -3,6 +3,7 @@
 //! The engine's simulation covers races and faults. `format` has the samples of the stored format,
 //! `storage` tests the sharing of values, and `guards` what parks a function.
 
+mod deadlines;
 mod format;
 mod guards;
 mod storage;

@@ -9,6 +9,7 @@ use super::{Rules, restored};
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
+use crate::model::workflow::dispatcher::KEYS_PREFIX;
 use crate::model::workflow::history::Entry;
 use crate::model::workflow::queue::{Declaration, QueueEntry, Signature};
 use crate::model::workflow::run::{Message, MessageBody, RunLog, RunState, RunStatus};
@@ -66,6 +67,12 @@ impl Roster {
     /// Whether a process may have this workflow.
     pub fn has(&self, workflow: &str) -> bool {
         self.has_unlisted || self.instances_with(workflow).next().is_some()
+    }
+
+    /// Whether the latest declaration of this workflow says that its runs join each other.
+    pub fn joins(&self, workflow: &str) -> bool {
+        let queue = self.signatures.get(workflow).and_then(|it| it.keyed_queue.as_ref());
+        queue.is_some_and(|it| it.as_str().starts_with(KEYS_PREFIX))
     }
 
     pub(super) fn instances_with(&self, workflow: &str) -> impl Iterator<Item = &InstanceId> {

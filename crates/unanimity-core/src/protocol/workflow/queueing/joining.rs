@@ -24,7 +24,7 @@ use crate::protocol::Effect;
 use crate::protocol::workflow::boundary::{Recall, RunEffect, Sent};
 use crate::protocol::workflow::function::Function;
 use crate::protocol::workflow::rules::function::Rule;
-use crate::protocol::workflow::{Effects, PAUSE, Start, Workflow};
+use crate::protocol::workflow::{Effects, PAUSE, Role, Start, Workflow};
 
 /// A rerun follows its original by a microsecond, and must still precede the next start.
 const RIVAL_MICROS: i64 = 16;
@@ -102,11 +102,30 @@ impl Workflow {
         self.is_queued() && (self.slots.joining.is_active() || has_loans || self.joined().is_some())
     }
 
-    /// Whether it has messages of its own, and waits for the run that will read them.
+    /// Whether it has messages of its own, and waits for the run or the worker that will read them.
     pub(crate) fn awaits_call(&self) -> bool {
-        self.may_join()
+        // A remote start has no `joins` of its own until a worker completes its options.
+        let will_join = self.options.is_remote
+            && self.slots.workflow_defaults.1
+            && self.heir.is_none()
+            && self.is_queued()
+            && !self.was_parked();
+        (self.may_join() || will_join)
             && !self.history.imported.is_empty()
-            && self.history.tickets.stage_of(Holder::Key) <= Some(Stage::Requested)
+            && self.history.called_at.is_none()
+    }
+
+    /// Starts the timeout of a run that has got its key, unless it must wait for a worker.
+    pub(crate) fn start_timeout(&mut self, time: Timestamp) {
+        let is_served = match self.role {
+            Role::Executor => !self.is_closing,
+            // The wait for a slot counts, and no worker sees the run before it ends.
+            Role::Producer => self.options.queue.is_some(),
+            Role::Steward => false,
+        };
+        if is_served && self.awaits_call() {
+            self.note_join(JoinEvent::Called(time));
+        }
     }
 
     fn open_host(&self) -> Option<&CoordinationId> {

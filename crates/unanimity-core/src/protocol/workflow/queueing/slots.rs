@@ -35,7 +35,8 @@ pub(crate) struct Slots {
     pub(crate) workflow_queue: Option<QueueSpec>,
     /// The key parameter of that definition; empty if it has none.
     pub(crate) key_parameter: Option<Text>,
-    /// The timeout of that definition, and whether it joins.
+    /// The timeout of that definition, and whether it joins. Without the definition, the registry
+    /// says whether it joins.
     pub(crate) workflow_defaults: (Option<i64>, bool),
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
@@ -133,6 +134,7 @@ impl Workflow {
             if !self.acquire(Holder::Key, queue, claim) {
                 return;
             }
+            self.start_timeout(time);
         }
         if self.start_time().is_some_and(|at| at > time) {
             return;
@@ -274,13 +276,7 @@ impl Workflow {
     }
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
-    pub(crate) fn noticed(
-        &mut self,
-        time: Timestamp,
-        queue: &Text,
-        number: TicketNumber,
-        notice: &Notice,
-    ) -> bool {
+    pub(crate) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
         // The caller of a joining run waits for its end, so that no later message overtakes it.
         let is_joining = self.may_join() && matches!(notice, Notice::Joined(_));
         if self.respond_by().is_some() && !is_joining {
@@ -290,9 +286,6 @@ impl Workflow {
         let is_obsolete = number == PLACEHOLDER && !self.options.is_remote && !self.may_join();
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
-                if holder == Holder::Key && self.awaits_call() {
-                    self.note_join(JoinEvent::Called(time));
-                }
                 let reports_start = *is_rated || (holder == Holder::Key && self.options.joins());
                 let stage = if reports_start { Stage::Granted } else { Stage::Started };
                 self.note(Entry::TicketMoved { ticket: number, stage, is_reported: true });
