@@ -134,6 +134,18 @@ impl Core {
                         state.orphans.0.remove(&(store, same_id));
                     });
                 }
+                Ok(None) if has_waited && !core.ports.stores[store].2 => {
+                    tracing::warn!(
+                        coordination = %same_id,
+                        store = %name,
+                        "leaving a prepared transaction that this journal does not know; if no \
+                         other journal has it, finish it by hand (see docs/operate/backup.md)"
+                    );
+                    // Warn again after another interval.
+                    return core.post_work(move |state, _| {
+                        state.orphans.0.remove(&(store, same_id));
+                    });
+                }
                 // The coordination has finished, but the transaction is still prepared. Either the
                 // store responded too late or the list predates the delivery, so deliver the
                 // decision again.

@@ -199,6 +199,15 @@ async def test_only_an_exclusive_store_is_rolled_back_after_a_restore(is_exclusi
     assert list(store.staged) == ([] if is_exclusive else ["late"])
 
 
+async def test_a_service_warns_of_a_prepared_transaction_that_it_leaves(tmp_path, caplog):
+    store = Ledger("left")
+    store.staged["late"] = []
+    config = {"recovery": {"orphan_interval_seconds": 0.05, "recovery_interval_seconds": 0.05}}
+    async with CoordinationService({"left": store}, journal=tmp_path / "j.db", config=config):
+        await until(lambda: "this journal does not know" in caplog.text, "the warning")
+    assert list(store.staged) == ["late"]
+
+
 @pytest.mark.parametrize("keeps_node", [True, False])
 async def test_a_restored_journal_follows_the_later_decisions_of_its_nodes(
     keeps_node, postgres, tmp_path
