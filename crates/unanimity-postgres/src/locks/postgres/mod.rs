@@ -254,7 +254,8 @@ impl LockManager for PostgresLockManager {
         reply: LockReply<Acquired>,
     ) -> WaitId {
         let is_confirmed = Arc::new(AtomicBool::new(false));
-        let confirmation = requests.first().filter(|_| !under.is_empty()).map(|first| {
+        let can_confirm = (1..=queue::CONFIRMED_MAX).contains(&under.len());
+        let confirmation = requests.first().filter(|_| can_confirm).map(|first| {
             let with = (first.requester.clone(), requests.len());
             let is_confirmed = Arc::clone(&is_confirmed);
             (first.resource.clone(), Confirmation { locks: under.clone(), with, is_confirmed })

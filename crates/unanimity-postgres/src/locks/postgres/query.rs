@@ -23,9 +23,12 @@ const RENEW: &str = "UPDATE distributed_locks SET renewed_at = clock_timestamp()
      expires_at = clock_timestamp() + $2::bigint * interval '1 microsecond' \
      WHERE lock_id = $1 AND expires_at > clock_timestamp()";
 
-const RELEASE_ALL: &str = "SELECT * FROM unanimity_lock_release_all($1, $2)";
+/// A function that releases a requester's locks, and the condition that selects them.
+type Releaser = (&'static str, &'static str);
 
-const RELEASE_ORPHANED: &str = "SELECT * FROM unanimity_lock_release_left($1, $2)";
+const RELEASE_ALL: Releaser = ("unanimity_lock_release_all", "true");
+
+const RELEASE_ORPHANED: Releaser = ("unanimity_lock_release_left", "session_id = 0");
 
 /// Selects holders, then upgrades, then other waiters, in the order that the locking rules use. The
 /// current functions give upgrades negative positions. With older functions, any wait by a holder
@@ -65,10 +68,10 @@ pub(super) async fn answer(
     let sent = Instant::now();
     let rows = match &query.kind {
         QueryKind::ReleaseAll(requester, _) => {
-            connection.query(RELEASE_ALL, &[&session, &requester.as_str()]).await
+            release(inner, connection, session, requester, RELEASE_ALL).await
         }
         QueryKind::ReleaseOrphaned(requester) => {
-            connection.query(RELEASE_ORPHANED, &[&session, &requester.as_str()]).await
+            release(inner, connection, session, requester, RELEASE_ORPHANED).await
         }
         QueryKind::Renew(renewal, _) => {
             let text = format!("{RENEW} RETURNING lock_id");
@@ -104,6 +107,45 @@ pub(super) async fn answer(
         QueryKind::Graph(reply) => reply.send(Ok(snapshot(&rows).edges())),
     }
     Ok(())
+}
+
+/// Releases a requester's locks, and returns the results that remain to be applied.
+///
+/// The function takes an advisory lock for each resource, and the server's lock table is small. So
+/// batches first release all but 256 locks. A batch may commit asynchronously, but the function's
+/// commit makes it durable.
+async fn release(
+    inner: &Inner,
+    connection: &Connection,
+    session: i64,
+    requester: &RequesterId,
+    (function, condition): Releaser,
+) -> Result<Vec<Row>, QueryError> {
+    let none = "'{}'";
+    let text = format!(
+        "WITH excess AS ( \
+            SELECT array_agg(lock_id::text) AS ids, array_agg(resource_id::text) AS resources, \
+                array_agg(holder_id::text) AS holders \
+            FROM (SELECT lock_id, resource_id, holder_id FROM distributed_locks \
+                WHERE holder_id = $2::text AND {condition} OFFSET 256 LIMIT 256) AS d \
+            HAVING count(*) > 0) \
+         SELECT * FROM {function}($1::bigint, $2::text) WHERE NOT EXISTS (SELECT FROM excess) \
+         UNION ALL SELECT b.* FROM excess e, unanimity_lock_batch($1::bigint, \
+            e.ids, e.resources, e.holders, {none}, {none}, {none}, {none}, {none}, {none}, {none}, \
+            NULL, NULL, NULL, NULL, NULL, NULL) AS b \
+         UNION ALL SELECT 'm', NULL, NULL, NULL, NULL FROM excess"
+    );
+    let mut released = Vec::new();
+    loop {
+        let rows = connection.query(&text, &[&session, &requester.as_str()]).await?;
+        if rows.iter().all(|row| row.get::<_, &str>(0) != "m") {
+            released.extend(rows);
+            return Ok(released);
+        }
+        // A waiter should not depend on the success of the later batches.
+        inner.apply(&rows, (session, None));
+        released.extend(rows.into_iter().filter(|row| row.get::<_, &str>(0) == "r"));
+    }
 }
 
 impl Inner {

@@ -18,6 +18,8 @@ use crate::locks::ResourceId;
 /// The maximum number of resources in a batch. Each uses an entry in the server's lock table, which
 /// has 64 entries per connection by default.
 pub(super) const RESOURCES_MAX: usize = 64;
+/// The maximum number of locks that a batch confirms.
+pub(super) const CONFIRMED_MAX: usize = 256;
 const COMMANDS_MAX: usize = 512;
 
 pub(super) struct CommandQueue {
@@ -139,6 +141,8 @@ impl CommandQueue {
         // The response lists the released locks, so it cannot distinguish two releases of the same
         // lock.
         let mut released = HashSet::new();
+        // The resource of a confirmed lock also uses an entry in the server's lock table.
+        let mut confirmed = HashSet::new();
         while state.can_send() && commands.len() < COMMANDS_MAX {
             let Queued { resource, command, .. } = &state.queued[0];
             let has_room = scope.resources.len() < RESOURCES_MAX
@@ -146,7 +150,11 @@ impl CommandQueue {
             let fits = match command {
                 Command::Query(_) => commands.is_empty(),
                 Command::Release(release) => released.insert(release.lock_id.clone()),
-                Command::Acquire(_) | Command::Cancel(_) | Command::Confirm(_) => true,
+                Command::Confirm(confirmation) => {
+                    confirmed.extend(confirmation.locks.iter().cloned());
+                    commands.is_empty() || confirmed.len() <= CONFIRMED_MAX
+                }
+                Command::Acquire(_) | Command::Cancel(_) => true,
             };
             // A repeated command has no resource. Its batch has already fitted once.
             let is_alike = commands.is_empty() || resource.is_none() == scope.is_unlimited;
