@@ -45,9 +45,9 @@ class Database:
         table = MARKER_TABLES[self.part]
         return bool(self.ask(f"SELECT to_regclass('{table}') IS NOT NULL AS it")[0]["it"])
 
-    def ask(self, statement: str) -> list[dict[str, Any]]:
+    def ask(self, statement: str, *parameters: str) -> list[dict[str, Any]]:
         """Run a query and return its rows."""
-        return query(self.dsn, statement)
+        return query(self.dsn, statement, *parameters)
 
 
 def databases_of(arguments: Namespace) -> Iterator[Database]:

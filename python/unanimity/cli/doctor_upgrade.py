@@ -101,6 +101,23 @@ _PROCESSES = """
     SELECT count(*)::int AS count FROM journal_instances
     WHERE heartbeat_at > clock_timestamp() - interval '1 minute'
 """
+# The engine recognizes this exact text, and does not reset the session's path for it.
+_SESSION_PATH = (
+    "SELECT setting AS session_path FROM pg_settings WHERE name = 'search_path' "
+    "AND setting <> reset_val"
+)
+# One of the tables that only another path finds. `set_config` runs after the aggregate, and CASE
+# delays the second look until then.
+_HIDDEN_TABLE = """
+    WITH own AS (
+        SELECT array_agg(oid) AS tables, set_config('search_path', $1, true) AS path
+        FROM pg_class WHERE pg_table_is_visible(oid)
+    )
+    SELECT min(c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname)) AS example
+    FROM own, pg_class c WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f')
+        AND CASE WHEN own.path IS NOT NULL THEN pg_table_is_visible(c.oid) END
+        AND c.oid NOT IN (SELECT unnest(tables) FROM own)
+"""
 
 
 def upgrade_findings(arguments: Namespace) -> Iterator[Finding]:
@@ -117,13 +134,32 @@ def upgrade_findings(arguments: Namespace) -> Iterator[Finding]:
         yield from _file_findings(path)
     elif config is not None and config.consensus.cluster_nodes:
         yield note("cluster", "upgrade the nodes one at a time", f"see {_UPGRADE_DOC}")
+    addresses: set[str] = set()
     for database in databases_of(arguments):
         try:
+            # A component seems unused if only the pooler's path finds its tables.
+            if database.dsn not in addresses:
+                addresses.add(database.dsn)
+                yield from _path_findings(database)
             if database.is_used():
                 yield from _database_findings(database)
         except UnanimityError as error:
             yield bad(
                 database.name, str(error), "check the server, its address and the user's privileges"
+            )
+
+
+def _path_findings(database: Database) -> Iterator[Finding]:
+    """Check whether a pooler's `search_path`, which 0.3.0 has used, leads to other tables."""
+    for row in database.ask(_SESSION_PATH):
+        path = row["session_path"]
+        if example := database.ask(_HIDDEN_TABLE, path)[0]["example"]:
+            yield bad(
+                database.name,
+                f"a pooler or another client has set the search_path {path}, which this version "
+                f"ignores, so services would not use tables such as {example}",
+                f"to use them, run `ALTER ROLE ... SET search_path = {path}` and restart the "
+                "pooler; otherwise reset the pooler's sessions",
             )
 
 

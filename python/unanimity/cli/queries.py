@@ -17,16 +17,16 @@ __all__ = ["query"]
 _TIMEOUT_SECONDS = 10.0
 
 
-def query(dsn: str, statement: str) -> list[dict[str, Any]]:
+def query(dsn: str, statement: str, *parameters: str) -> list[dict[str, Any]]:
     """Run a query and return its rows. Raises `StoreError` if the server does not respond."""
-    return asyncio.run(_query(dsn, statement))
+    return asyncio.run(_query(dsn, statement, list(parameters)))
 
 
-async def _query(dsn: str, statement: str) -> list[dict[str, Any]]:
+async def _query(dsn: str, statement: str, parameters: list[str]) -> list[dict[str, Any]]:
     store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
     store._native.skip_set_up()
     try:
-        return await with_timeout(store.fetch(statement), _TIMEOUT_SECONDS)
+        return await with_timeout(store.fetch(statement, parameters), _TIMEOUT_SECONDS)
     except asyncio.TimeoutError:
         message = f"{shown_journal(dsn)} did not respond within {_TIMEOUT_SECONDS:g} s"
         raise StoreError(message) from None

@@ -12,12 +12,14 @@ from collections.abc import Callable
 import psycopg
 import pytest
 
+from operating.cli_journals import run_forked
 from servers.pgbouncer_server import PgBouncer, find_pgbouncer
 from servers.postgres_cluster import PostgresCluster
 from servers.sql_databases import ROUTES, Database
 from suite import sized
 from unanimity import CoordinationService, PrepareRequest, Saga, TransactionAborted, UnanimityError
 from unanimity.stores import MemoryStore, PostgresStore
+from waiting import until
 
 Make = Callable[..., CoordinationService]
 pytestmark = pytest.mark.skipif(find_pgbouncer() is None, reason="pgbouncer is not installed")
@@ -207,7 +209,7 @@ def leave_in_session(dsn: str, statement: str) -> None:
 
 
 @pytest.mark.parametrize("is_first", [False, True])
-async def test_a_path_that_another_client_has_left_chooses_no_schema(postgres, is_first):
+async def test_a_path_that_another_client_has_left_chooses_no_schema(postgres, is_first, caplog):
     async def work(id):
         insert = {"statement": "INSERT INTO orders VALUES (1)"}
         stores = {"rows": PostgresStore(dsn), "cache": MemoryStore("cache")}
@@ -231,6 +233,7 @@ async def test_a_path_that_another_client_has_left_chooses_no_schema(postgres, i
         assert [await work("one"), await work("two")] == [2, 4]
     tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'acme'"
     assert postgres.query(database, tables) == [["orders"]]
+    await until(lambda: "finds the table acme.orders" in caplog.text)
 
 
 async def test_a_role_that_another_client_has_left_chooses_no_journal(postgres):
@@ -260,3 +263,47 @@ async def test_tables_that_only_a_poolers_path_finds_are_not_created_again(
         with pytest.raises(UnanimityError, match="ALTER ROLE"):
             await start(pooler.dsn(database))
     assert not postgres.query(database, "SELECT 1 FROM pg_tables WHERE schemaname = 'public'")
+
+
+@pytest.mark.parametrize("what", ["journal", "store"])
+async def test_a_second_set_of_tables_in_a_poolers_path_requires_a_choice(
+    postgres, what, tmp_path, caplog
+):
+    async def start(dsn):
+        stores = {"rows": PostgresStore(dsn)} if what == "store" else {}
+        async with CoordinationService(stores, journal=tmp_path / "j.db" if stores else dsn):
+            pass
+
+    async def start_behind_pooler():
+        with PgBouncer(postgres.port, connections=1) as pooler:
+            leave_in_session(pooler.dsn(database), "SET search_path = shop")
+            await start(pooler.dsn(database))
+
+    database = postgres.create_database()
+    postgres.query(database, "CREATE SCHEMA shop")
+    await start(f"{postgres.dsn(database)}?options=-csearch_path%3Dshop")
+    await start(postgres.dsn(database))
+    with pytest.raises(UnanimityError, match="ALTER ROLE"):
+        await start_behind_pooler()
+    postgres.query(database, f"ALTER ROLE postgres IN DATABASE {database} SET search_path = public")
+    await start_behind_pooler()
+    await until(lambda: "search_path shop, which unanimity ignores" in caplog.text)
+
+
+def test_doctor_fails_before_an_upgrade_if_a_poolers_path_finds_other_tables(postgres):
+    def doctor():
+        with PgBouncer(postgres.port, connections=1) as pooler:
+            leave_in_session(dsn := pooler.dsn(database), "SET search_path = shop, public")
+            return run_forked("doctor", "--before-upgrade", "--journal", dsn)
+
+    database = postgres.create_database()
+    postgres.query(database, "CREATE SCHEMA shop; CREATE TABLE orders (id int)")
+    assert doctor().returncode == 0
+    postgres.query(database, "CREATE TABLE shop.orders (id int)")
+    done = doctor()
+    assert done.returncode == 1
+    assert "shop.orders" in done.stdout
+    assert "ALTER ROLE ... SET search_path = shop, public" in done.stdout
+    role = f"ALTER ROLE postgres IN DATABASE {database}"
+    postgres.query(database, f"{role} SET search_path = shop, public")
+    assert doctor().returncode == 0

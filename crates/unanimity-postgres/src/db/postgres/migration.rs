@@ -15,7 +15,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{
     Client, Connection, ConnectionOptions, Server, ServerError, SynchronousCommit,
-    describe_inherited_path, design_tables,
+    describe_hidden_table, describe_inherited_path, design_tables, hidden_tables_sql,
 };
 use crate::db::DbError;
 
@@ -468,6 +468,7 @@ pub async fn migrate(client: &Client, label: &str) -> Result<(), DbError> {
 pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Result<(), DbError> {
     let (table, known) = (schema.version_table, schema.steps.len());
     if check(client, label, schema).await?.is_some_and(|found| found >= known) {
+        check_second_set(client, label, table).await?;
         return warn_if_in_later_schema(client, label, table).await;
     }
     let failed = |error: ServerError| open_error(label, &error.message);
@@ -540,6 +541,23 @@ async fn check_inherited_path(client: &Client, label: &str, table: &str) -> Resu
         return Err(open_error(label, &describe_inherited_path(table, path)));
     }
     client.batch_execute(super::OWN_PATH).await.map_err(failed)
+}
+
+/// Reports a second set of tables in the session's ignored `search_path`, because earlier releases
+/// may have used that one. A journal is rejected unless the role or the address has chosen a path.
+/// The locks and the bus only warn, because they also come here when they reconnect.
+async fn check_second_set(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
+    let Some(path) = &client.link.facts.inherited_path else { return Ok(()) };
+    let sql = hidden_tables_sql("$1", table);
+    let found = client.rows(&sql, &[path]).await;
+    let rows = found.map_err(|error| open_error(label, &error.message))?;
+    let Some(row) = rows.first().filter(|row| row.get::<_, bool>(1)) else { return Ok(()) };
+    let (reason, is_chosen) = (describe_hidden_table(table, path), row.get::<_, bool>(2));
+    if table == JOURNAL.version_table && !is_chosen {
+        return Err(open_error(label, &reason));
+    }
+    tracing::warn!(server = label, "{reason}");
+    Ok(())
 }
 
 /// Rejects a new database whose encoding cannot represent all of Unicode. A single unsupported name

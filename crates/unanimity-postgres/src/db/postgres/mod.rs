@@ -37,4 +37,6 @@ pub use self::link::{Traffic, drive};
 pub use self::own_session::{Route, check_own_session};
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, rows_of};
 pub use self::session::{NEW_SESSION_ID, Scope, Session};
-pub use self::settings::{OWN_PATH, describe_inherited_path};
+pub use self::settings::{
+    OWN_PATH, describe_hidden_table, describe_inherited_path, hidden_tables_sql,
+};

@@ -30,6 +30,37 @@ pub fn describe_inherited_path(table: &str, path: &str) -> String {
     )
 }
 
+/// A query that compares the current `search_path` with the SQL expression `path`, which applies
+/// for the rest of the transaction. It returns no row unless `path` finds tables that the current
+/// one does not. The columns are one of these tables, whether `table` is among them, and whether
+/// the current path was set for the role or in the address.
+pub fn hidden_tables_sql(path: &str, table: &str) -> String {
+    // `set_config` runs after the aggregates, and CASE delays the second look until then.
+    format!(
+        "WITH own AS ( \
+            SELECT array_agg(c.oid) AS tables, \
+                bool_or(s.source IN ('user', 'database user', 'client')) AS is_chosen, \
+                set_config('search_path', {path}, true) AS path \
+            FROM pg_class c, pg_settings s \
+            WHERE s.name = 'search_path' AND pg_table_is_visible(c.oid)) \
+         SELECT min(c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname)), \
+            bool_or(c.relname = '{table}'), bool_or(own.is_chosen) \
+         FROM own, pg_class c WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') \
+            AND CASE WHEN own.path IS NOT NULL THEN pg_table_is_visible(c.oid) END \
+            AND c.oid NOT IN (SELECT unnest(tables) FROM own) HAVING count(*) > 0"
+    )
+}
+
+/// Explains that the session's path, which is ignored, finds another table than the role's own.
+pub fn describe_hidden_table(table: &str, path: &str) -> String {
+    format!(
+        "a pooler or another client has set the search_path {path}, which unanimity ignores, and \
+         which finds the table {table} in a different place than the role's own path; run \
+         `ALTER ROLE ... SET search_path = ...` with the path that this service should use, and \
+         restart the pooler"
+    )
+}
+
 /// A disabled plan type inflates the estimated cost, which would otherwise start parallel workers.
 const FORCE_INDEXES: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),

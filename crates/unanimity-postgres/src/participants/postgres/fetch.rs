@@ -46,6 +46,16 @@ pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     end: ROLLBACK_AND_UNLOCK,
 };
 
+/// The query with which `unanimity doctor` reads the `search_path` that other queries ignore.
+pub(super) const SESSION_PATH: &str = "SELECT setting AS session_path FROM pg_settings \
+     WHERE name = 'search_path' AND setting <> reset_val";
+
+/// Like [`STANDALONE`], but keeps the session's `search_path`.
+pub(super) const IN_SESSION_PATH: QueryWrapper = QueryWrapper {
+    begin: ["BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s'"; 2],
+    end: ROLLBACK_AND_UNLOCK,
+};
+
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
 pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
     begin: ["SAVEPOINT unanimity_read"; 2],

@@ -20,7 +20,9 @@ use super::statement::literal;
 use super::step;
 use super::values::text_array;
 use super::{Scope, Store, fencing};
-use crate::db::postgres::{OWN_PATH, describe, describe_inherited_path, rows_of};
+use crate::db::postgres::{
+    OWN_PATH, describe, describe_hidden_table, describe_inherited_path, hidden_tables_sql, rows_of,
+};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::participants::sql::pool::Purpose;
@@ -76,9 +78,9 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     if is_standby.as_deref() == Some("t") {
         return Err("the server is a read-only standby; use the primary in the dsn".to_owned());
     }
+    check_inherited_path(client, is_new.as_deref() == Some("t")).await?;
     if is_there.as_deref() != Some("t") {
         let note = if is_new.as_deref() == Some("t") {
-            check_inherited_path(client).await?;
             // Another process may have created the tables since, and has read its own note.
             format!(
                 "DO $$ BEGIN IF obj_description('unanimity_prepared'::regclass, 'pg_class') \
@@ -101,13 +103,27 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     Ok(note.first().and_then(Option::as_deref).and_then(created_at))
 }
 
-/// Rejects new tables if a pooler's own `search_path` has chosen the schema of earlier ones.
-async fn check_inherited_path(client: &Client) -> Result<(), String> {
+/// Reports the tables that only the session's ignored `search_path` finds, because earlier releases
+/// may have used them. The store's own tables among them are an error, unless the role or the
+/// address has chosen a path that has them too. The application's tables only cause a warning,
+/// because any client of a pooler may have left that path behind.
+async fn check_inherited_path(client: &Client, is_new: bool) -> Result<(), String> {
     let text = "SELECT setting FROM pg_settings WHERE name = 'search_path' \
-                AND setting <> reset_val AND to_regclass('unanimity_prepared') IS NOT NULL";
+                AND setting <> reset_val";
     let answers = client.simple_query(text).await.map_err(|error| describe(&error))?;
-    let path = rows_of(&answers).next().and_then(|row| row.get(0));
-    path.map_or(Ok(()), |path| Err(describe_inherited_path(TABLE, path)))
+    let Some(path) = rows_of(&answers).next().and_then(|row| row.get(0)) else { return Ok(()) };
+    let sql = hidden_tables_sql(&literal(path), TABLE);
+    let hidden = last_row(client, &sql).await.map_err(|error| describe(&error))?;
+    let [Some(example), Some(has_marker), Some(is_chosen)] = &hidden[..] else { return Ok(()) };
+    if has_marker == "t" && is_new {
+        return Err(describe_inherited_path(TABLE, path));
+    }
+    if has_marker == "t" && is_chosen != "t" {
+        return Err(describe_hidden_table(TABLE, path));
+    }
+    let reason = describe_hidden_table(example, path);
+    tracing::warn!("{reason}");
+    Ok(())
 }
 
 /// Runs a query that returns a boolean.

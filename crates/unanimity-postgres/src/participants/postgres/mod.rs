@@ -272,7 +272,9 @@ impl Dialect for Postgres {
         parameters: &[Value],
     ) -> Result<Rows, QueryError> {
         let mut lease = store.pool.lease(Purpose::Work).await?;
-        match fetch::rows(&mut lease, (statement, parameters), &fetch::STANDALONE).await {
+        let is_probe = statement == fetch::SESSION_PATH;
+        let around = if is_probe { &fetch::IN_SESSION_PATH } else { &fetch::STANDALONE };
+        match fetch::rows(&mut lease, (statement, parameters), around).await {
             Ok(rows) => Ok(rows),
             Err(reason) => {
                 let is_lost = lease.session().client.batch_execute("").await.is_err();
