@@ -1,4 +1,7 @@
-"""Three busy processes of the last release are upgraded and downgraded as `upgrade.md` says."""
+"""Three busy processes of an earlier release are upgraded and downgraded as `upgrade.md` says.
+
+From 0.2.0, `upgrade-earlier.md` applies too.
+"""
 
 from __future__ import annotations
 
@@ -19,41 +22,69 @@ from typing import Any
 import psycopg
 import pytest
 
-from oracles.fleet_effects import RESULT, delivered, violations
-from released import LAST, WITH_RERUNS, needs, released_python
+from oracles.fleet_effects import RESULT, delivered, pages, unread, violations
+from released import LAST, VERSION_0_2, WITH_RERUNS, needs, released_python
 from servers.postgres_cluster import PostgresCluster, find_postgres
-from suite import SUPPORT, python_path, seed
+from servers.zookeeper_server import ZooKeeperServer
+from suite import SUPPORT, python_path, rotated, seed
+from upgrade.upgrade_letters import PAGES
 from upgrade.upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
 from waiting import is_readable
 
 pytestmark = pytest.mark.long("upgrade")
 
 NODES = "xyz"
-LOAD = ("transaction", "saga", "order", "job", "outbox")
-PACKED = b"floats:f8"
+JOURNALS = ("file", "postgres", "cluster")
+LOAD = ("transaction", "saga", "order", "job", "outbox", "increment", "update", "letter")
+# Stored forms that need 0.3.0 and 0.4.0 in every process.
+PACKED, PLACEHOLDER = b"floats:f8", b"stored in its record"
 
 
 class Fleet:
     """The processes of `upgrade_fleet.py`, and the commands that an operator runs next to them."""
 
-    def __init__(self, shop: Shop, cleanup: contextlib.ExitStack) -> None:
-        self.shop, self.cleanup, self.is_cluster = shop, cleanup, not shop.journal
+    def __init__(
+        self, shop: Shop, cleanup: contextlib.ExitStack, release: str, layout: str
+    ) -> None:
+        self.shop, self.cleanup, self.release = shop, cleanup, release
+        self.old, self.has_joins = released_python(release), release == LAST
+        self.load = (*LOAD, "message") if self.has_joins else LOAD
+        self.is_cluster, self.has_nodes = layout == "cluster", layout in ("cluster", "original")
+        self.nodes = three_nodes(shop.folder)
+        self.zookeeper = ZooKeeperServer() if layout == "original" else None
+        if self.zookeeper:
+            cleanup.callback(self.zookeeper.close)
+            self.zookeeper.start()
         self.processes: dict[str, subprocess.Popen[str]] = {}
         self.names: dict[str, str] = {}
         self.numbers = itertools.count()
         self.kills = itertools.cycle(random.Random(seed()).sample([True, False, False], 3))
-        for node, options in three_nodes(shop.folder).items():
-            timing = {"election_timeout_ms": 1000, "heartbeat_interval_ms": 200}
-            # Each version also has to read the snapshots of the other.
-            timing["log_compaction_threshold"] = 300
-            options["consensus"] = {"cluster_nodes": options.pop("cluster_nodes"), **timing}
-            config = options if self.is_cluster else {"journal": shop.journal}
-            (shop.folder / f"{node}.yaml").write_text(json.dumps({"coordination_service": config}))
+        self.configure()
+
+    def configure(self) -> None:
+        """Write each service's `NODE.yaml`, and `NODE-node.yaml`, which has only its Raft node."""
+        timing = {"election_timeout_ms": 1000, "heartbeat_interval_ms": 200}
+        # Each version also has to read the snapshots of the other.
+        timing["log_compaction_threshold"] = 300
+        for node, options in self.nodes.items():
+            raft = dict(options)
+            raft["consensus"] = {"cluster_nodes": raft.pop("cluster_nodes"), **timing}
+            service = dict(raft) if self.has_nodes else {}
+            if not self.is_cluster:
+                service["journal"] = self.shop.journal
+            if self.zookeeper:
+                # The locks of a killed process may stay until its session expires.
+                locks = {"connection_string": self.zookeeper.hosts, "session_timeout_ms": 10_000}
+                service["lock_manager"] = {"zookeeper": locks}
+                service["database"] = {"connection_string": self.shop.journal}
+            for name, config in ((node, service), (f"{node}-node", raft)):
+                text = json.dumps({"coordination_service": config})
+                (self.shop.folder / f"{name}.yaml").write_text(text)
 
     def _options(self, node: str) -> dict[str, Any]:
         stores = {name: self.shop.server.dsn(getattr(self.shop, name)) for name in "ab"}
-        settings = {"name": self.names[node], "config": f"{node}.yaml", **stores}
-        env = os.environ | {"FLEET": json.dumps(settings), "PYTHONPATH": python_path()}
+        settings = {"name": self.names[node], "config": f"{node}.yaml", "load": self.load}
+        env = os.environ | {"FLEET": json.dumps(settings | stores), "PYTHONPATH": python_path()}
         return {"cwd": self.shop.folder, "env": env, "text": True, "stdout": subprocess.PIPE}
 
     def command(self, python: Path, *words: str) -> str:
@@ -86,19 +117,19 @@ class Fleet:
         process.stdin.close()
         assert process.wait(PATIENCE_SECONDS) == (-9 if kill else 0), self.shop.log()
 
-    def replace(self, node: str, python: Path) -> None:
+    def replace(self, node: str, python: Path, *, kill: bool = False) -> None:
         """Replace a process. One in three is killed, as if it had exceeded its grace period."""
-        if self.is_cluster:
+        if self.has_nodes:
             other = NODES[NODES.index(node) - 1]
             self.command(NEW, "raft", "transfer", other, "--config", f"{node}.yaml")
-        self.stop(node, kill=next(self.kills))
+        self.stop(node, kill=kill or next(self.kills))
         self.start(python, node)
         self.wait_for_progress()
 
     def wait_for_progress(self) -> None:
         """Wait until every process has completed more work of every kind."""
         before = len(self.shop.lines("done"))
-        wanted = {f"{name}-{kind}" for name in self.names.values() for kind in LOAD}
+        wanted = {f"{name}-{kind}" for name in self.names.values() for kind in self.load}
         self.shop.until(
             lambda: wanted <= {id.rpartition("-")[0] for id in self.shop.lines("done")[before:]},
             f"{self.names} all work",
@@ -118,42 +149,48 @@ class Fleet:
         return self._response(node)
 
 
-@pytest.fixture(params=["file", "postgres", "cluster"])
-def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Fleet]:
+@pytest.fixture
+def fleet(release: str, layout: str, tmp_path: Path) -> Iterator[Fleet]:
     folder = tmp_path / "fleet"
     folder.mkdir()
     with PostgresCluster(max_connections="200") as server, contextlib.ExitStack() as cleanup:
-        journals = {"file": str(folder / "journal.db"), "postgres": server.dsn(), "cluster": ""}
-        shop = make_shop(server, folder, journals[request.param])
+        journals = {"file": str(folder / "journal.db"), "cluster": ""}
+        shop = make_shop(server, folder, journals.get(layout, server.dsn()))
         server.query(shop.b, "CREATE TABLE delivered (n serial, id text)")
+        for database in (shop.a, shop.b):
+            server.query(database, "CREATE TABLE counter (n serial, id text, value int)")
         with contextlib.closing(sqlite3.connect(folder / "people.db")) as people:
             people.execute("CREATE TABLE facts (id PRIMARY KEY, subject, body)")
-        yield Fleet(shop, cleanup)
+        yield Fleet(shop, cleanup, release, layout)
+
+
+def write_to_outbox(connection: psycopg.Connection, operation: dict[str, Any]) -> None:
+    """Write to the outbox in PostgreSQL, as a program without the package does."""
+    connection.execute(
+        "INSERT INTO unanimity_outbox (participating_stores, operations) VALUES (%s, %s)",
+        [json.dumps([operation["store"]]), json.dumps([operation])],
+    )
 
 
 def post(shop: Shop, connection: psycopg.Connection, id: str) -> None:
-    """Write to the outbox in PostgreSQL, as a program without the package does."""
     insert = {"statement": "INSERT INTO delivered (id) VALUES ($1)", "parameters": [id]}
-    connection.execute(
-        """INSERT INTO unanimity_outbox (participating_stores, operations) VALUES ('["b"]', %s)""",
-        [json.dumps([{"store": "b", "type": "execute", "key": "feed", **insert}])],
-    )
+    write_to_outbox(connection, {"store": "b", "type": "execute", "key": "feed", **insert})
     with (shop.folder / "posted").open("a") as posted:
         posted.write(f"{id}\n")
 
 
 @contextlib.contextmanager
-def feeding_the_outbox(shop: Shop) -> Iterator[None]:
+def feeding_the_outbox(shop: Shop, prefix: str) -> Iterator[None]:
     enough = threading.Event()
 
     def feed() -> None:
-        posted, arrived = 0, "SELECT count(*) FROM delivered WHERE starts_with(id, 'feed')"
+        posted, arrived = 0, f"SELECT count(*) FROM delivered WHERE starts_with(id, '{prefix}')"
         a, b = (psycopg.connect(shop.server.dsn(it), autocommit=True) for it in (shop.a, shop.b))
         with a, b:
             while not enough.wait(1):
                 # Bursts test the order, and waiting for each limits the backlog on a slow machine.
                 for _ in range(3 if b.execute(arrived).fetchone()[0] >= posted else 0):
-                    post(shop, a, f"feed-{posted}")
+                    post(shop, a, f"{prefix}-{posted}")
                     posted += 1
 
     with ThreadPoolExecutor() as pool:
@@ -212,6 +249,10 @@ def talk(fleet: Fleet, node: str) -> None:
     asked = fleet.shop.lines("questions")
     for id in (*open_chats(fleet.shop), f"chat-{len(set(asked))}"):
         fleet.ask(node, "question", id, asked.count(id))
+    if fleet.has_joins:
+        # The run stops reading after the first of these messages.
+        number = sum(it.startswith("held") for it in fleet.shop.lines("messages"))
+        fleet.ask(node, "message", f"held-{number}", "held")
 
 
 def end_chat(fleet: Fleet, id: str) -> None:
@@ -236,13 +277,34 @@ def leave_incidents(fleet: Fleet) -> None:
     assert "letters/7.txt" in str(fleet.ask("z", "erase", "ann"))
 
 
-def prepare(fleet: Fleet, old: Path) -> None:
+def wait_for_page(shop: Shop, id: str, page: int) -> None:
+    shop.until(lambda: page in pages(shop).get(id, ()), f"{id} reaches page {page}")
+
+
+def leave_letters(fleet: Fleet) -> None:
+    """Leave a saga with large results, and requests from the outbox, that await their store."""
+    shop = fleet.shop
+    for page in ("draft-2", "draft-3", "mail-1"):
+        (shop.folder / f"closed-{page}").touch()
+    fleet.ask("z", "start_letter", "draft")
+    with psycopg.connect(shop.server.dsn(shop.a)) as connection:
+        for page in PAGES:
+            operation = {"store": "office", "type": "post", "key": "mail", "page": page}
+            write_to_outbox(connection, operation)
+    wait_for_page(shop, "draft", 2)
+    wait_for_page(shop, "mail", 1)
+
+
+def prepare(fleet: Fleet) -> None:
     """The guide's section "Before the upgrade"."""
     shop = fleet.shop
     stores = [f"--store={it}=postgres:{shop.server.dsn(getattr(shop, it))}" for it in "ab"]
     fleet.command(NEW, "doctor", "--before-upgrade", "--config", "x.yaml", *stores)
     fleet.command(NEW, "check-workflows", "upgrade.upgrade_fleet:make_service")
-    fleet.command(old, "backup", "../backup", "--config", "x.yaml")
+    if not fleet.is_cluster:
+        fleet.command(fleet.old, "backup", "../journal-backup", "--config", "x.yaml")
+    if fleet.has_nodes:
+        fleet.command(fleet.old, "backup", "../cluster-backup", "--config", "x-node.yaml")
     migrations = {shop.a: ["--tables", "stores"]}
     if shop.journal.startswith("postgres"):
         migrations["postgres"] = []
@@ -252,7 +314,7 @@ def prepare(fleet: Fleet, old: Path) -> None:
         subprocess.run(psql, input=script, text=True, check=True)
 
 
-def upgrade(fleet: Fleet, old: Path) -> None:
+def upgrade(fleet: Fleet) -> None:
     for node in "zyx":
         talk(fleet, node)
     end_chat(fleet, "chat-0")
@@ -260,19 +322,21 @@ def upgrade(fleet: Fleet, old: Path) -> None:
     fleet.ask("x", "finish", "ends-mixed")
     talk(fleet, "x")
     # A cluster must notice that x is old again, although every node has been new at some time.
-    fleet.replace("x", old)
+    fleet.replace("x", fleet.old)
     for node in "yz":
         talk(fleet, node)
         fleet.replace(node, NEW)
     assert fleet.ask("y", "erase", "bob") == []
     talk(fleet, "z")
     end_chat(fleet, "chat-6")
-    assert PACKED not in stored_bytes(fleet.shop), "an old process is alive"
+    stored = stored_bytes(fleet.shop)
+    assert PLACEHOLDER not in stored, "an old process is alive"
+    assert fleet.release != VERSION_0_2 or PACKED not in stored, "an old process is alive"
     fleet.replace("x", NEW)
 
 
 def finish_chats(fleet: Fleet) -> None:
-    """Continue the chats with compact values, and finish them, as a downgrade requires."""
+    """Continue the chats with compact values, and finish them, as a rolling downgrade requires."""
 
     def is_packed() -> bool:
         fleet.wait_for_progress()
@@ -292,6 +356,42 @@ def finish_chats(fleet: Fleet) -> None:
     for id in ("chat-0", "chat-1"):
         fleet.ask("x", "rerun", id, "archive")
         fleet.ask("y", "read_chat", id, "-again")
+
+
+def finish_letters(fleet: Fleet) -> None:
+    """Let the old saga's results move out of its row, and kill its process before the last step."""
+    shop = fleet.shop
+
+    def has_placeholders() -> bool:
+        id = f"probe-{next(fleet.numbers)}"
+        (closed := shop.folder / f"closed-{id}-1").touch()
+        fleet.ask("x", "start_letter", id)
+        wait_for_page(shop, id, 1)
+        fleet.wait_for_progress()
+        stored = stored_bytes(shop)
+        closed.unlink()
+        return PLACEHOLDER in stored
+
+    if not fleet.is_cluster:
+        shop.until(has_placeholders, "rows omit large results")
+    assert (pages(shop)["draft"], pages(shop)["mail"]) == ([0, 1, 2], [0, 1])
+    for page in ("draft-2", "mail-1"):
+        (shop.folder / f"closed-{page}").unlink()
+    wait_for_page(shop, "draft", 3)
+    *_, pid = next(it for it in reversed(shop.lines("pages")) if it.startswith("draft ")).split()
+    [owner] = (node for node, it in fleet.processes.items() if it.pid == int(pid))
+    fleet.replace(owner, NEW, kill=True)
+    (shop.folder / "closed-draft-3").unlink()
+    fleet.ask("y", "finish_letter", "draft")
+    wait_for_page(shop, "mail", PAGES[-1])
+
+
+def finish_held_inbox(fleet: Fleet) -> None:
+    """Its unread messages are from before, during and after the upgrade."""
+    held = {id for id in fleet.shop.lines("messages") if id.startswith("held")}
+    assert held - unread(fleet.shop) == {"held-0"}
+    fleet.ask("x", "send", "held-0", "continue")
+    fleet.shop.until(lambda: not held & unread(fleet.shop), "the held messages are read")
 
 
 def resolve_incidents(fleet: Fleet) -> None:
@@ -319,13 +419,16 @@ def finish(fleet: Fleet) -> None:
     for file, command in (("orders", "finish"), ("jobs", "finish_job")):
         for id in set(shop.lines(file)) - finished:
             fleet.ask("y", command, id)
+    for id in pages(shop).keys() - {"mail", *(it.split()[0] for it in shop.lines("letters"))}:
+        fleet.ask("y", "finish_letter", id)
+    shop.until(lambda: not unread(shop), "all messages are read")
     shop.until(lambda: set(shop.lines("posted")) <= set(delivered(shop)), "the outboxes are empty")
     shop.until(lambda: not shop.server.prepared(), "nothing is prepared")
     shop.until(lambda: shop.rows(shop.a) == shop.rows(shop.b), "the sagas have finished")
 
 
-def plant_faults(fleet: Fleet) -> list[str]:
-    """Make the fleet repeat a step and a delivery, and lose a row. Returns the expected report."""
+def check_planted_faults(fleet: Fleet) -> None:
+    """Repeat a step, a delivery and a message, and lose a row and an update. Each is reported."""
     shop = fleet.shop
     fleet.ask("x", "rerun", "ends-last-again", "ship")
     fleet.ask("x", "result", "ends-last-again-again")
@@ -333,65 +436,105 @@ def plant_faults(fleet: Fleet) -> list[str]:
         post(shop, connection, "feed-0")
     shop.until(lambda: delivered(shop).count("feed-0") == 2, "the repeat arrives")
     shop.server.query(shop.a, "DELETE FROM work WHERE id = 'bulk'")
-    return [
+    stale = "INSERT INTO counter (id, value) SELECT 'stale', max(value) FROM counter"
+    for database in (shop.a, shop.b):
+        shop.server.query(database, stale)
+    for file, line in (("pages", "draft 0 0"), ("read", "twice-0 a\ntwice-0 b")):
+        with (shop.folder / file).open("a") as noted:
+            print(line, file=noted)
+    assert violations(shop) == [
         "bulk: in one database only",
         "bulk: wrongly reported as committed",
+        "draft: lost or repeated pages",
         "ends-last: lost or repeated steps",
         "feed-0: delivered 2 times",
+        "stale: lost an update",
+        "twice-0: read again, or out of order",
     ]
+    shop.server.query(shop.a, "INSERT INTO work VALUES ('bulk')")
 
 
-def restore_the_cluster(fleet: Fleet, old: Path) -> None:
-    """An old node cannot rejoin, and its attempt does no harm. The backup is the way back."""
+def check_that_an_old_node_is_rejected(fleet: Fleet) -> None:
+    """A node of 0.2.0 cannot rejoin, and its attempt does no harm."""
     fleet.stop("x")
-    assert fleet.spawn(old, "x").wait(PATIENCE_SECONDS) == 1
+    assert fleet.spawn(fleet.old, "x").wait(PATIENCE_SECONDS) == 1
     assert "install the newer release" in fleet.shop.log()
     fleet.start(NEW, "x")
     assert fleet.ask("x", "result", "bulk-again") == RESULT.split(",")
-    for node in NODES:
-        fleet.stop(node, kill=True)
-    for node in NODES:
-        fleet.command(old, "restore", "../backup", "--config", f"{node}.yaml")
-    fleet.start(old, NODES)
-    assert fleet.ask("z", "result", "old0x-order-0") == RESULT.split(",")
-    fleet.ask("x", "start", "restored")
-    fleet.ask("y", "finish", "restored")
 
 
-def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_work(
-    fleet: Fleet,
-) -> None:
-    shop, old = fleet.shop, released_python(LAST)
+def restore(fleet: Fleet) -> None:
+    """The guide's section "Downgrade". The stores keep their data."""
+    shop = fleet.shop
+    for node in NODES:
+        fleet.stop(node, kill=next(fleet.kills))
+    if shop.journal.startswith("postgres"):
+        shop.journal = shop.server.dsn(shop.server.create_database())
+        fleet.configure()
+    if not fleet.is_cluster:
+        fleet.command(fleet.old, "restore", "../journal-backup", "--config", "x.yaml")
+    for node in NODES if fleet.has_nodes else ():
+        fleet.command(fleet.old, "restore", "../cluster-backup", "--config", f"{node}-node.yaml")
     (shop.folder / "load").touch()
-    fleet.start(old, NODES)
-    with feeding_the_outbox(shop):
+    fleet.start(fleet.old, NODES)
+    assert fleet.ask("z", "result", "old0x-order-0") == RESULT.split(",")
+    with feeding_the_outbox(shop, "restored"):
+        fleet.wait_for_progress()
+    finish(fleet)
+    # Work that was open at the time of the backup may be repeated.
+    later = ("restored", *fleet.names.values())
+    assert [it for it in violations(shop) if it.startswith(later)] == []
+    assert shop.lines("errors") == []
+
+
+@pytest.mark.parametrize(
+    ("release", "layout"),
+    [
+        *((LAST, it) for it in (*JOURNALS, "original")),
+        *((VERSION_0_2, it) for it in rotated(JOURNALS, every=len(JOURNALS))),
+    ],
+)
+def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_work(
+    fleet: Fleet, release: str
+) -> None:
+    shop = fleet.shop
+    # Only `upgrade-earlier.md` describes a downgrade without the backup.
+    is_rolled_back = release == VERSION_0_2 and not fleet.is_cluster
+    (shop.folder / "load").touch()
+    fleet.start(fleet.old, NODES)
+    with feeding_the_outbox(shop, "feed"):
         fleet.wait_for_progress()
         leave_incidents(fleet)
-        prepare(fleet, old)
-        upgrade(fleet, old)
+        leave_letters(fleet)
+        prepare(fleet)
+        upgrade(fleet)
         with checking_the_order(shop):
             resolve_incidents(fleet)
+        finish_letters(fleet)
         finish_chats(fleet)
+        if fleet.has_joins:
+            finish_held_inbox(fleet)
         fleet.ask("z", "fail", "failed-new")
         if fleet.is_cluster:
             shop.until(lambda: people_on_disk(shop) == {"eve"}, "each node has taken a snapshot")
-        else:
-            for node in NODES:
-                fleet.replace(node, old)
+        for node in NODES if is_rolled_back else ():
+            fleet.replace(node, fleet.old)
         fleet.ask("x", "rerun", "failed-new")
     finish(fleet)
-    print({it: len(shop.lines(it)) for it in ("changes", "orders", "jobs", "posted")})
+    files = ("changes", "counted", "orders", "jobs", "letters", "messages", "posted")
+    print({it: len(shop.lines(it)) for it in files})
     assert violations(shop) == []
     assert shop.lines("errors") == []
     assert people_on_disk(shop) == {"eve"}
-    planted = plant_faults(fleet)
-    assert violations(shop) == planted
-    if fleet.is_cluster:
-        restore_the_cluster(fleet, old)
+    check_planted_faults(fleet)
+    if release == VERSION_0_2 and fleet.is_cluster:
+        check_that_an_old_node_is_rejected(fleet)
+    if not is_rolled_back:
+        restore(fleet)
 
 
 @needs(WITH_RERUNS)
-@pytest.mark.parametrize("fleet", ["file"], indirect=True)
+@pytest.mark.parametrize(("release", "layout"), [(WITH_RERUNS, "file")])
 def test_a_new_rerun_waits_out_a_downgrade(fleet: Fleet) -> None:
     shop = fleet.shop
     fleet.start(NEW, "x")
@@ -399,7 +542,7 @@ def test_a_new_rerun_waits_out_a_downgrade(fleet: Fleet) -> None:
     fleet.ask("x", "rerun", "late")
     shop.until(lambda: "late" in shop.rows(shop.b), "the rerun has passed the failed step")
     fleet.stop("x")
-    fleet.start(released_python(WITH_RERUNS), "x")
+    fleet.start(fleet.old, "x")
     fleet.ask("x", "send", "late-again", "signed")
     shop.until(lambda: fleet.ask("x", "state", "late-again") == "parked", "the rerun is parked")
     fleet.stop("x")

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from upgrade import upgrade_chats
+from upgrade.upgrade_letters import PAGES
 from upgrade.upgrade_shop import Shop
 
 STEPS = ["charge", "wrap", "check", "ship"]
@@ -18,9 +19,24 @@ def delivered(shop: Shop) -> list[str]:
     return [row[0] for row in shop.server.query(shop.b, "SELECT id FROM delivered ORDER BY n")]
 
 
+def pages(shop: Shop) -> dict[str, list[int]]:
+    """The pages of each letter that the office was asked for, without immediate repeats."""
+    asked: dict[str, list[int]] = {}
+    for id, page, _ in map(str.split, shop.lines("pages")):
+        if asked.setdefault(id, [])[-1:] != [int(page)]:
+            asked[id].append(int(page))
+    return asked
+
+
+def unread(shop: Shop) -> set[str]:
+    """The acknowledged messages that no joined run has read."""
+    return set(shop.lines("messages")) - {it.split()[0] for it in shop.lines("read")}
+
+
 def violations(shop: Shop) -> list[str]:
     """List the broken guarantees of a fleet that has finished its work."""
-    return sorted([*_of_runs(shop), *_of_chats(shop), *_of_changes(shop), *_of_outboxes(shop)])
+    checks = (_of_runs, _of_chats, _of_changes, _of_outboxes, _of_counter, _of_letters, _of_inboxes)
+    return sorted(it for check in checks for it in check(shop))
 
 
 def _of_runs(shop: Shop) -> Iterator[str]:
@@ -62,3 +78,36 @@ def _of_outboxes(shop: Shop) -> Iterator[str]:
     for id in {*counts, *shop.lines("posted")}:
         if counts[id] != 1:
             yield f"{id}: delivered {counts[id]} times"
+
+
+def _of_counter(shop: Shop) -> Iterator[str]:
+    rows = "SELECT id, value FROM counter ORDER BY n"
+    a, b = (shop.server.query(it, rows) for it in (shop.a, shop.b))
+    yield from (f"{id}: counted differently" for id, _ in {*map(tuple, a)} ^ {*map(tuple, b)})
+    for (_, previous), (id, value) in itertools.pairwise([("", "0"), *a]):
+        if int(value) != int(previous) + 1:
+            yield f"{id}: lost an update"
+    counts = Counter(id for id, _ in a)
+    for id in {*counts, *shop.lines("counted")}:
+        if counts[id] != 1:
+            yield f"{id}: counted {counts[id]} times"
+
+
+def _of_letters(shop: Shop) -> Iterator[str]:
+    for id, asked in pages(shop).items():
+        if asked != list(PAGES):
+            yield f"{id}: lost or repeated pages"
+    for id, *ending in map(str.split, shop.lines("letters")):
+        if ending != ["committed", "True"]:
+            yield f"{id}: aborted, or has changed results"
+
+
+def _of_inboxes(shop: Shop) -> Iterator[str]:
+    yield from (f"{id}: never read" for id in unread(shop))
+    last: dict[str, int] = {}
+    # A step may be repeated with its key. Each sender numbers its messages.
+    for id, _ in map(str.split, dict.fromkeys(shop.lines("read"))):
+        sender, _, number = id.rpartition("-")
+        if int(number) <= last.get(sender, -1):
+            yield f"{id}: read again, or out of order"
+        last[sender] = int(number)

@@ -14,20 +14,23 @@ import json
 import os
 import sqlite3
 import sys
-from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from unanimity import CoordinationRequest, CoordinationService, UnanimityError, durable
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from upgrade.upgrade_chats import chat, digest, document_of, embeddings_of, question_of
+from upgrade.upgrade_letters import FOREVER, PAGES, letter, office, text_of
 from upgrade.upgrade_queue import job
 from upgrade.upgrade_worker import KINDS, operation
 from upgrade.upgrade_workflows import note
 
 SETTINGS = json.loads(os.environ["FLEET"])
 DELIVER = "INSERT INTO delivered (id) VALUES ($1)"
+# The table has no constraint, so only the lock on the key `counter` keeps the values distinct.
+NEXT_VALUE = "SELECT coalesce(max(value), 0) + 1 AS value FROM counter"
+COUNT = f"INSERT INTO counter (id, value) VALUES ($1, ({NEXT_VALUE}))"
 
 
 def effect(id: str, name: str) -> None:
@@ -91,7 +94,28 @@ async def welcome(text: str) -> str:
     return text
 
 
+@durable.step
+async def read(message: str) -> None:
+    note("read", f"{message} {durable.idempotency_key()}")
+
+
+async def inbox(user: str) -> None:
+    """Returns regularly, so that messages also arrive between two runs of a key."""
+    for _ in range(5):
+        message = await durable.receive("message", str)
+        await read(message)
+        if message == "held-0":
+            await durable.receive("continue")
+
+
+WORKFLOWS = [order, bulk_order, parcel, welcome, job, chat]
+if "message" in SETTINGS["load"]:
+    # Releases before 0.3.0 lack `join`.
+    inbox = durable.workflow(key="user", join=True)(inbox)
+    WORKFLOWS.append(inbox)
+
 STORES = {
+    "office": office,
     "a": PostgresStore(SETTINGS["a"], "a", serves_outbox=True),
     "b": PostgresStore(SETTINGS["b"], "b"),
     "people": SqliteStore("people.db", serves_outbox=True),
@@ -100,8 +124,7 @@ STORES = {
 
 
 def make_service() -> CoordinationService:
-    workflows = [order, bulk_order, parcel, welcome, job, chat]
-    return CoordinationService.from_config(SETTINGS["config"], STORES, workflows=workflows)
+    return CoordinationService.from_config(SETTINGS["config"], STORES, workflows=WORKFLOWS)
 
 
 class Load:
@@ -111,11 +134,10 @@ class Load:
         self.service = service
 
     async def run(self) -> None:
-        kinds = {kind: partial(self.change, kind) for kind in KINDS}
-        kinds |= {"order": self.order, "job": self.job, "outbox": self.outbox}
-        await asyncio.gather(*itertools.starmap(self.repeat, kinds.items()))
+        await asyncio.gather(*map(self.repeat, SETTINGS["load"]))
 
-    async def repeat(self, kind: str, work: Callable[[str], Awaitable[None]]) -> None:
+    async def repeat(self, kind: str) -> None:
+        work = partial(self.change, kind) if kind in KINDS else getattr(self, kind)
         for number in itertools.count():
             if not Path("load").exists():
                 return
@@ -132,6 +154,34 @@ class Load:
         request = CoordinationRequest(id, KINDS[kind], ["a", "b"], operations, 60, "strong", {})
         result = await self.service.coordinate_transaction(request)
         note("changes", f"{id} {result.outcome.value}")
+
+    async def increment(self, id: str) -> None:
+        """Increment the shared counter with a request, which takes the key's lock."""
+        count = {"type": "execute", "key": "counter", "statement": COUNT, "parameters": [id]}
+        operations = [{"store": store, **count} for store in "ab"]
+        kind = KINDS["transaction"]
+        request = CoordinationRequest(id, kind, ["a", "b"], operations, 60, "strong", {})
+        result = await self.service.coordinate_transaction(request)
+        note("counted" if result.success else "errors", id if result.success else repr(result))
+
+    async def update(self, id: str) -> None:
+        """Read the shared counter under its lock, and write it back."""
+        async with self.service.transaction(coordination_id=id) as tx:
+            await tx.lock("a", "counter")
+            [row] = await STORES["a"].fetch(NEXT_VALUE)
+            # The lock is then busy most of the time, so that the processes compete for it.
+            await asyncio.sleep(0.3)
+            for store in "ab":
+                insert = "INSERT INTO counter (id, value) VALUES ($1, $2)"
+                tx.on(store).execute(insert, [id, row["value"]], key="counter")
+        note("counted", id)
+
+    async def letter(self, id: str) -> None:
+        await letter(id).run(self.service, timeout_seconds=FOREVER)
+        await Operator(self.service).finish_letter(id)
+
+    async def message(self, id: str) -> None:
+        await Operator(self.service).message(id, "everyone")
 
     async def order(self, id: str) -> None:
         await Operator(self.service).start(id)
@@ -151,6 +201,8 @@ class Load:
 
 class Operator:
     """The commands of the test."""
+
+    background: ClassVar[list[asyncio.Task[Any]]] = []
 
     def __init__(self, service: CoordinationService) -> None:
         self.service = service
@@ -184,6 +236,21 @@ class Operator:
 
     async def finish_job(self, id: str) -> None:
         note("results", f"{id} {await self.result(id)}")
+
+    async def start_letter(self, id: str) -> None:
+        running = letter(id).run(self.service, timeout_seconds=FOREVER)
+        self.background.append(asyncio.create_task(running))
+
+    async def finish_letter(self, id: str) -> None:
+        outcome = (await self.service.wait_for(id)).outcome.value
+        results = [it.result for it in (await self.service.describe(id)).steps]
+        note("letters", f"{id} {outcome} {results == [text_of(id, it) for it in PAGES]}")
+
+    async def message(self, id: str, user: str) -> None:
+        async with self.service.transaction() as tx:
+            tx.start_workflow(inbox.options(labels={"subject": user}), user, id=id)
+            tx.send(id, "message", id, id=id)
+        note("messages", id)
 
     async def result(self, id: str) -> Any:
         return await self.service.get_workflow(id).result()
