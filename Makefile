@@ -205,7 +205,7 @@ long-released: $(VENV)/browsers-ready
 
 long-upgrade: released
 	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py \
-		tests/python/stores/test_packed_vectors.py
+		tests/python/stores/test_packed_vectors.py tests/python/sagas/test_saga_results.py
 
 long-servers:
 	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers

@@ -36,6 +36,7 @@ from unanimity import (
     Saga,
     TransactionState,
     UnanimityError,
+    durable,
 )
 from unanimity.stores import SqliteStore
 from waiting import until
@@ -235,6 +236,48 @@ async def test_a_restored_journal_follows_the_later_decisions_of_its_nodes(
         CoordinationService(stores, journal=new, consensus_service=node) as service,
     ):
         assert (await service.wait_for("open", timeout=30)).success is keeps_node
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="applied twice"),
+    reason="a store forgets a transaction within seconds of its end",
+)
+async def test_a_restored_run_does_not_repeat_a_later_transaction(tmp_path):
+    journal, backup = str(tmp_path / "journal.db"), str(tmp_path / "backup.db")
+
+    @durable.workflow
+    async def pay() -> None:
+        await durable.receive("go")
+        async with durable.transaction() as tx:
+            tx.add("rows", "execute", statement="INSERT INTO payments VALUES (1)")
+
+    def make_service():
+        rows = SqliteStore(tmp_path / "rows.db")
+        return CoordinationService({"rows": rows}, journal=journal, workflows=[pay])
+
+    def count(table):
+        with closing(sqlite3.connect(tmp_path / "rows.db")) as rows:
+            return rows.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+
+    async def has_stopped():
+        return (await service.get_workflow("pay").describe()).state in ("completed", "parked")
+
+    with closing(sqlite3.connect(tmp_path / "rows.db")) as rows:
+        rows.execute("CREATE TABLE payments (amount)")
+    async with make_service() as service:
+        payment = await service.start_workflow(pay, id="pay")
+        assert (
+            await asyncio.to_thread(run, "backup", backup, "--journal", journal)
+        ).returncode == 0
+        await service.send("pay", "go", None)
+        await payment.result(timeout=30)
+        await until(lambda: not count("unanimity_applied") + count("unanimity_decisions"))
+    assert run("restore", backup, "--journal", journal).returncode == 0
+    async with make_service() as service:
+        await service.send("pay", "go", None)
+        await until(has_stopped, "the run")
+    assert count("payments") == 1, "applied twice"
 
 
 def test_what_a_restored_journal_does_to_later_work(tmp_path: Path) -> None:
