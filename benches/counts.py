@@ -113,7 +113,9 @@ def _version(text: str) -> str:
 
 def _count_all(words: list[str]) -> Counts:
     """Count the selected paths, one per core at a time; parallelism does not affect the counts."""
-    listed = _output(["cargo", "bench", "--quiet", "--bench", "hot_path", "--", "list"])
+    # With the wheel's features, Cargo reuses the package's build.
+    bench = ["cargo", "bench", "--quiet", "--all-features", "--bench", "hot_path"]
+    listed = _output([*bench, "--", "list"])
     program, *paths = [json.loads(line) for line in listed.splitlines()]
     paths = [each for each in paths if _is_picked(each["path"], words)]
     reply_paths = [path for path in _REPLY_PATHS if _is_picked(path, words)]
