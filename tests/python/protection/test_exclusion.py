@@ -635,6 +635,8 @@ async def test_waiting_requests_do_not_read_each_other(monkeypatch):
         entries = Internals(service).gate.entries
         read = entries.read
         monkeypatch.setattr(entries, "read", counting)
+        # The periodic recovery reads all entries, but is no request.
+        monkeypatch.setattr(entries, "remove_dead", lambda: None)
         async with held_elsewhere(other, files("a")):
             tasks = [asyncio.create_task(commit(service, None, put(f"a/{it}"))) for it in range(5)]
             await until(lambda: len(counts) > 20)
