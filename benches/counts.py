@@ -51,7 +51,8 @@ threads are not included.
 - **request**, **decision record**, **end record**: checking a request; writing and reading
   JSON.
 - **bridge**: one `await` in Python, including the interpreter and asyncio.
-- **workflow**: a run of three steps on a journal in memory, including all threads.
+- **workflow**: a run of three steps on a journal in memory, including all threads. Their periodic
+  work is counted too, so count these on an idle machine.
 """
 
 Counts = dict[str, int]
