@@ -22,6 +22,12 @@ def _part(name: str, *subjects: str, callers: tuple[int, ...] = (FEW, MANY)) -> 
 
 
 SECTIONS = {
+    "The original deployment": (
+        _part("deployment-full"),
+        _part("deployment-full-hot", callers=(MANY,)),
+        _part("deployment-postgres"),
+        _part("deployment-postgres-hot", callers=(MANY,)),
+    ),
     "Workflows": (
         _part("order", "order", "Restate, order"),
         _part("order-postgres", "order", "order, separate worker", "DBOS, order", "absurd, order"),

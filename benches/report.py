@@ -57,7 +57,8 @@ _TIMED = ("sustained", "recovery")
 _SMALL = 10
 _FACTS = (
     *("cores", "processor", "memory GiB", "load before", "journals on", "databases on", "python"),
-    *("postgresql", "asyncpg", "dbos", "absurd-sdk", "restate", "restate-sdk", "chromadb"),
+    *("postgresql", "zookeeper", "asyncpg", "kazoo", "dbos", "absurd-sdk", "restate"),
+    *("restate-sdk", "chromadb"),
 )
 _PREFACE = """\
 # Benchmarks
@@ -89,6 +90,13 @@ class _Headline(NamedTuple):
 
 
 _HEADLINES = (
+    _Headline(
+        "deployment-full",
+        "unanimity",
+        "a transaction over two Python stores, on PostgreSQL, ZooKeeper and Raft",
+        "by hand",
+        "a plain script with asyncpg and kazoo, without Raft",
+    ),
     _Headline(
         "order",
         "order",
