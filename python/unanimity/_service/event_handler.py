@@ -69,6 +69,10 @@ class CoordinationEventHandler:
 
         Events of unknown types are ignored. Exceptions from the metrics collector or the alerting
         service propagate, so that the bus retries the event.
+
+        Args:
+            event: The event as the bus delivers it. It is a dict with the key "type", such as
+                "COORDINATION_STARTED", and the other fields of that type of event.
         """
         event_type = event.get("type")
         if event_type == "COORDINATION_STARTED":

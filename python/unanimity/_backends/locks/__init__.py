@@ -64,6 +64,8 @@ class LockAcquisitionResult:
             which comes from a writer that has lost its lock.
         deadlock_cycle: If the request was rejected to break a deadlock, the requesters that were
             waiting for each other.
+        success: On a result, the same as `acquired`. On the class, a function that creates the
+            result for a granted lock.
 
     Examples:
         >>> async with LocalLockManager() as locks:
