@@ -104,25 +104,23 @@ async def _(world: World) -> None:
 @row("performance.batch_size")
 async def _(world: World) -> None:
     cluster: PostgresCluster = world.server("postgres")
-    calls = {}
+    commits = {}
+
+    def count_writes() -> int:
+        text = "SELECT txid_snapshot_xmax(txid_current_snapshot())"
+        return int(cluster.query("postgres", text)[0][0])
+
     for size in (1, 50):
         database = cluster.create_database()
-        cluster.query("postgres", f"ALTER DATABASE \"{database}\" SET track_functions = 'all'")
         settings = {**_in_database(cluster, database), "performance": {"batch_size": size}}
         async with world.service(settings, {"left": Ledger("left")}) as service:
+            before = count_writes()
             asked = [request(f"t{number}", "left") for number in range(60)]
             results = await asyncio.gather(*map(service.coordinate_transaction, asked))
             assert all(result.success for result in results)
-
-        async def is_disconnected(database: str = database) -> bool:
-            return await _count(cluster, database) == 0
-
-        # A backend reports its last statistics when it exits.
-        await until(is_disconnected, "the journal's connections are closed")
-        text = "SELECT coalesce(max(calls), 0) FROM pg_stat_user_functions"
-        calls[size] = int(cluster.query(database, text)[0][0])
-    # Without batching, each begin and each decision takes its own round trip.
-    assert calls[1] >= 120 > calls[50] > 0, calls
+            commits[size] = count_writes() - before
+    # Without batching, each begin and each decision takes its own commit.
+    assert commits[1] >= 120 > commits[50] > 0, commits
 
 
 @row("performance.batch_timeout_ms")
