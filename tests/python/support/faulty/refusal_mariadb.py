@@ -191,7 +191,12 @@ class MariaDbPlace(Place):
 
     async def _restarts(self, _: Any) -> None:
         await self._all_wait()
-        await asyncio.shield(asyncio.ensure_future(self._restart()))
+        restarting = asyncio.ensure_future(self._restart())
+        try:
+            await asyncio.shield(restarting)
+        finally:
+            # The refused requests can end sooner, and the next ones need the server.
+            await restarting
 
     async def _restart(self) -> None:
         def restart() -> None:
