@@ -113,14 +113,16 @@ async def test_a_late_grant_forms_no_deadlock_with_the_next_request(ending, tmp_
 
 @pytest.mark.long
 @pytest.mark.parametrize("call", ["release", "downgrade"])
-async def test_an_overdue_call_leaves_no_lock_on_this_server_or_the_next(call, tmp_path):
+async def test_an_overdue_call_leaves_no_lock_on_this_server_or_the_next(call, tmp_path, caplog):
     async with client_and_server(tmp_path) as (locks, server):
-        with pytest.raises(LockError, match="is not responding"):
-            async with locks.lock("a", "exclusive", "ann") as lock:
-                server.send_signal(signal.SIGSTOP)
-                wait_until_stopped(server.pid)
-                if call == "downgrade":
+        async with locks.lock("a", "exclusive", "ann") as lock:
+            server.send_signal(signal.SIGSTOP)
+            wait_until_stopped(server.pid)
+            if call == "downgrade":
+                with pytest.raises(LockError, match="is not responding"):
                     await locks.downgrade(lock, "shared")
+        # A failed release does not change the block's outcome.
+        assert "failed to release lock a:" in caplog.text
         server.send_signal(signal.SIGCONT)
         assert await locks.check_lock_status("a") == []
         server.kill()
