@@ -377,8 +377,9 @@ $(PEERS_VENV)/ready: benches/requirements-peers.txt
 	touch $@
 
 # make bench-peers      installs the peers, then measures the benchmark page in one batch
-bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready $(CLIENTS_VENV)/ready
+bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready
 	$(MAKE) python RELEASE=1
+	$(MAKE) $(CLIENTS_VENV)/ready
 	$(BENCH_VENV)/bin/python benches/run.py $(or $(BENCH),--page)
 
 # make bench-growth     how rate and memory go with size, as docs/internals/growth.md (a quarter of an hour)
