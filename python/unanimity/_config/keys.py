@@ -509,7 +509,8 @@ TABLE = (
     Key(
         "lock_manager.postgres.connection_string",
         _ADDRESS,
-        "The database that stores the locks, if it differs from `database.connection_string`.",
+        "The database that stores the locks, if it differs from `database.connection_string`. It "
+        "is used only if `backend` is `postgres`.",
     ),
     Key(
         "lock_manager.postgres.session_timeout_ms",

@@ -131,6 +131,22 @@ def _postgres_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> Nativ
     )
 
 
+def postgres_lock_options(config: CoordinationConfig) -> dict[str, Any]:
+    """Return the explicit settings for the default lock manager of a PostgreSQL journal.
+
+    `postgres.connection_string` is not among them: all services on a journal share these locks.
+    """
+    settings = {
+        key.rpartition(".")[2]: config.setting(f"lock_manager.{key}")
+        for key in (
+            "postgres.session_timeout_ms",
+            "postgres.connections",
+            "deadlock_detection.detection_interval_seconds",
+        )
+    }
+    return {name: it.value for name, it in settings.items() if it.where != "default"}
+
+
 def _zookeeper_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> NativeLockManager:
     from .._backends.locks.managers import ZooKeeperLockManager
 

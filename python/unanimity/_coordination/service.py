@@ -92,6 +92,7 @@ from .builders import (
     event_bus_of,
     journal_of,
     lock_manager_of,
+    postgres_lock_options,
     tracing_of,
 )
 from .consistent_reads import ServiceReads
@@ -552,6 +553,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             consensus,
             detects=self._service_config.lock_manager.deadlock_detection.enabled,
             workers=self._settings.get("coordination_worker_threads"),
+            postgres_options=postgres_lock_options(self._service_config),
             max_wait=max_wait,
         )
         return manager

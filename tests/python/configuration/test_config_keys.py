@@ -42,3 +42,23 @@ def test_detection_that_is_off_leaves_a_deadlock_to_the_timeouts(
     world = World(tmp_path, request.getfixturevalue)
     off = config_rows_servers.detection_that_is_off_leaves_a_deadlock_to_the_timeouts
     asyncio.run(off(world))
+
+
+@pytest.mark.parametrize("backend", [{}, {"backend": "postgres"}], ids=["default", "named"])
+@pytest.mark.parametrize("detects", [True, False])
+async def test_lock_settings_apply_to_the_locks_of_a_postgres_journal(
+    backend, detects, tmp_path, request
+):
+    world = World(tmp_path, request.getfixturevalue)
+    cluster = world.server("postgres")
+    locks = {
+        **backend,
+        "postgres": {"session_timeout_ms": 44_000, "connections": 3},
+        "deadlock_detection": {"enabled": detects, "detection_interval_seconds": 7},
+    }
+    database = {"connection_string": cluster.dsn(cluster.create_database())}
+    settings = {"journal": None, "database": database, "lock_manager": locks}
+    async with world.service(settings) as service, service.lock("a"):
+        manager = service._manager()
+        assert manager._times == (44, 7)
+        assert manager._settings()["connections"] == 3

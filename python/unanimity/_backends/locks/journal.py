@@ -14,6 +14,8 @@ from ..._exceptions import LockError
 from .managers import LocalLockManager, PostgresLockManager
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from .native import NativeLockManager
 
 _LOG = logger("unanimity.locks")
@@ -53,6 +55,7 @@ def locks_of_journal(
     *,
     detects: bool,
     workers: int | None,
+    postgres_options: Mapping[str, Any],
     max_wait: float | None = None,
 ) -> NativeLockManager:
     """Create a journal's lock manager. `consensus` is the node, if the journal is in a cluster.
@@ -69,7 +72,7 @@ def locks_of_journal(
     if journal == "memory:":
         manager: NativeLockManager = LocalLockManager(max_wait_time_seconds=max_wait)
     elif is_postgres_journal(journal):
-        manager = PostgresLockManager(journal, max_wait_time_seconds=max_wait)
+        manager = PostgresLockManager(journal, max_wait_time_seconds=max_wait, **postgres_options)
     else:
         manager = JournalLockManager(journal, workers=workers, max_wait_time_seconds=max_wait)
     manager.detects_deadlocks = detects
