@@ -17,6 +17,7 @@ from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.releasing import acquire_after_retries
+from .._base.log import logger
 from .._exceptions import ConfigError
 from .._runtime.blocking import async_of
 from .._runtime.overrides import warn_of_patch
@@ -151,6 +152,21 @@ def native_node(service: object) -> object | None:
         if _is_unchanged(service, RaftConsensusService, _CONSENSUS_METHODS):
             return service.for_service()  # type: ignore[no-any-return]
     return None
+
+
+def warn_of_local_journal(service: object, journal: str) -> None:
+    """Log that the default journal is a file, if a node would store it but for its overrides."""
+    is_node = isinstance(service, IConsensusService) and hasattr(service, "for_service")
+    if is_node and native_node(service) is None:
+        logger("unanimity").warning(
+            "the cluster does not store the journal, because %s overrides %s; the journal is the "
+            "local file %s, so other machines cannot recover this service's transactions; set "
+            "journal to a PostgreSQL address (or to that file, to keep it), or remove the override "
+            "once no transaction is open",
+            type(service).__name__,
+            " or ".join(_CONSENSUS_METHODS),
+            journal,
+        )
 
 
 async def start_nodes(consensus: object, manager: object) -> None:

@@ -84,6 +84,7 @@ from .adapters import (
     native_node,
     start_nodes,
     store_for_engine,
+    warn_of_local_journal,
 )
 from .block_requests import uncover_later
 from .builders import (
@@ -433,6 +434,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if self._workflows is not None:
             native |= self._workflows.for_engine()
         consensus = consensus_for_engine(self.consensus)
+        if not self._is_journal_given:
+            warn_of_local_journal(self.consensus, self._journal)
         locks = lock_manager_for_engine(self._manager())
         self._has_native_locks = isinstance(locks, _engine.LockManager)
         if not self._has_native_locks and (

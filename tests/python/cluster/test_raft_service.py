@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from ledger import Ledger, request
 from servers.server_places import free_ports
 from unanimity import CoordinationService, RaftConsensusService
@@ -46,6 +48,29 @@ def test_an_existing_decision_is_followed(make_service: Make, ledgers: Ledgers) 
             assert all(ledger.asked("commit") == 0 for ledger in ledgers.values())
 
     asyncio.run(scenario())
+
+
+class Audited(RaftConsensusService):
+    async def get_consensus_status(self, coordination_id):
+        return await super().get_consensus_status(coordination_id)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "is_local"),
+    [
+        (Audited, {}, True),
+        (Audited, {"journal": "own.db"}, False),
+        (RaftConsensusService, {}, False),
+    ],
+)
+async def test_a_journal_that_an_override_moves_out_of_the_cluster_is_reported(
+    kind, options, is_local, ledgers, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.chdir(tmp_path)
+    async with _node(kind) as raft, CoordinationService(ledgers, raft, **options) as service:
+        assert (await service.coordinate_transaction(request("t1"))).success
+    assert (tmp_path / "unanimity.db").exists() is is_local
+    assert ("the cluster does not store the journal" in caplog.text) is is_local
 
 
 def test_the_engine_bypasses_the_python_wrapper_but_not_a_subclass(
