@@ -159,10 +159,10 @@ def warn_of_local_journal(service: object, journal: str) -> None:
     is_node = isinstance(service, IConsensusService) and hasattr(service, "for_service")
     if is_node and native_node(service) is None:
         logger("unanimity").warning(
-            "the cluster does not store the journal, because %s overrides %s; the journal is the "
-            "local file %s, so other machines cannot recover this service's transactions; set "
-            "journal to a PostgreSQL address (or to that file, to keep it), or remove the override "
-            "once no transaction is open",
+            "the cluster does not store the journal, because %s overrides or wraps %s; the journal "
+            "is the local file %s, so other machines cannot recover this service's transactions; "
+            "stop the services, move the journal to PostgreSQL with `unanimity move`, and set "
+            "journal to that address",
             type(service).__name__,
             " or ".join(_CONSENSUS_METHODS),
             journal,

@@ -50,6 +50,10 @@ def test_an_existing_decision_is_followed(make_service: Make, ledgers: Ledgers) 
     asyncio.run(scenario())
 
 
+class Renamed(RaftConsensusService):
+    pass
+
+
 class Audited(RaftConsensusService):
     async def get_consensus_status(self, coordination_id):
         return await super().get_consensus_status(coordination_id)
@@ -60,6 +64,7 @@ class Audited(RaftConsensusService):
     [
         (Audited, {}, True),
         (Audited, {"journal": "own.db"}, False),
+        (Renamed, {}, False),
         (RaftConsensusService, {}, False),
     ],
 )

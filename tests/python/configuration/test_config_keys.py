@@ -62,3 +62,10 @@ async def test_lock_settings_apply_to_the_locks_of_a_postgres_journal(
         manager = service._manager()
         assert manager._times == (44, 7)
         assert manager._settings()["connections"] == 3
+
+
+async def test_the_locks_of_a_postgres_journal_keep_their_own_defaults(tmp_path, request):
+    world = World(tmp_path, request.getfixturevalue)
+    cluster = world.server("postgres")
+    async with world.service({"journal": cluster.dsn(cluster.create_database())}) as service:
+        assert service._manager()._times == (10, 1)
