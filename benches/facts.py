@@ -95,8 +95,10 @@ def _postgres_version() -> str:
 
 
 def _zookeeper_version() -> str:
-    jar = find_zookeeper()
-    return "missing" if jar is None else jar.resolve().stem.removeprefix("zookeeper-")
+    if (jar := find_zookeeper()) is None:
+        return "missing"
+    banner = _output("java", "-cp", str(jar), "org.apache.zookeeper.version.VersionInfoMain")
+    return banner.removeprefix("Apache ZooKeeper, version ").partition(" ")[0]
 
 
 def _output(*command: str) -> str:
