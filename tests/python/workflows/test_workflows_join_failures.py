@@ -137,6 +137,33 @@ async def test_sends_to_open_starts_keep_their_order_from_any_process(
     assert heard == ["first", "think", "a", "b", "c", *range(10)]
 
 
+async def test_a_send_does_not_overtake_messages_that_its_start_has_not_forwarded(
+    on_journal, monkeypatch
+):
+    async def has_no_host_yet(workflows, run_id):
+        return False
+
+    at = datetime(2027, 1, 4, tzinfo=timezone.utc)
+    earlier = ["text", b"\xff", [n / 7 for n in range(400)], {"at": at, "pair": (1, None)}, 2**70]
+    async with on_journal(workflows=[chat]) as worker:
+        await busy(worker, "a", "b")
+    async with on_journal(workflows=[]) as sender:
+        for value in earlier:
+            assert await sender.send("first", "says", value)
+        with monkeypatch.context() as patch:
+            patch.setattr(service_workflows, "has_host", has_no_host_yet)
+            for value in earlier:
+                assert await sender.send("a", "says", value)
+        assert await sender.send("a", "says", "later")
+    async with on_journal(workflows=[chat]) as worker:
+        await worker.send("first", "verdict", "fine")
+        await worker.wait_for("a", PATIENCE)
+        await worker.send("first", "says", "bye")
+        heard = await worker.get_workflow("first").result(PATIENCE)
+    direct = heard[4 : 4 + len(earlier)]
+    assert heard == ["first", "think", "a", "b", *direct, *direct, "later"]
+
+
 @durable.workflow
 async def review(document: str) -> str:
     return await durable.receive("verdict")

@@ -47,6 +47,8 @@ enum Flaw {
     ReturnIgnored,
     /// A message for an open start goes only to its host, so the start cannot know a repeat.
     StartBypassed,
+    /// A sender copies only its own message to the host.
+    EarlierMessagesSkipped,
 }
 
 struct Row {
@@ -266,15 +268,21 @@ impl World {
     /// Sends a message through the handle of a run. Returns whether it was accepted.
     fn say(&mut self, run: &CoordinationId, id: &Text) -> bool {
         let body = || MessageBody::Value { topic: "says".into(), value: "".into() };
-        let host_in = |world: &Self| world.rows[run].history().host_for(id).cloned();
         if self.flaw == Some(Flaw::StartBypassed) {
-            return host_in(self).iter().chain([run]).any(|to| self.deliver(to, id, body()));
+            let host = self.rows[run].history().host_for(id).cloned();
+            return host.iter().chain([run]).any(|to| self.deliver(to, id, body()));
         }
         let is_sent = self.deliver(run, id, body());
         self.pause_briefly();
-        if let Some(host) = host_in(self).filter(|_| is_sent) {
+        let history = self.rows[run].history();
+        if let Some(host) = history.host_for(id).filter(|_| is_sent) {
+            let skips = self.flaw == Some(Flaw::EarlierMessagesSkipped);
+            for earlier in history.unforwarded_before(id).filter(|_| !skips) {
+                self.pause_briefly();
+                self.deliver(host, &earlier.id, body());
+            }
             self.pause_briefly();
-            self.deliver(&host, id, body());
+            self.deliver(host, id, body());
         }
         is_sent
     }
@@ -507,11 +515,19 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
 
 #[test]
 fn each_accepted_message_is_read_once_and_in_order_or_reported_with_a_failed_run() {
-    let first = first_seed();
+    let first = from_environment("SEED").unwrap_or_else(first_seed);
     for seed in first..first + from_environment("SEEDS").unwrap_or(sized(20, 3_000)) {
         println!("SEED={seed}");
         assert_eq!(simulate(seed, None), Ok(()), "SEED={seed}");
     }
+}
+
+#[test]
+fn a_copy_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_host() {
+    const SEED: u64 = 773_141_973;
+    let flaw = Some(Flaw::EarlierMessagesSkipped);
+    assert_eq!(simulate(SEED, flaw), Err("messages are out of order"), "choose another seed");
+    assert_eq!(simulate(SEED, None), Ok(()));
 }
 
 #[test]

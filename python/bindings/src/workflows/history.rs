@@ -95,6 +95,15 @@ impl RunHistory {
         self.0.host_for(id).map(ToString::to_string)
     }
 
+    /// The messages that the host needs before this one. Each begins with its id, topic and value.
+    fn unforwarded_before<'py>(
+        &self,
+        py: Python<'py>,
+        id: &str,
+    ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
+        self.0.unforwarded_before(id).map(|it| message_row(py, it)).collect()
+    }
+
     /// The deadline of the run, given the metadata of its request.
     fn deadline(&self, metadata: &Bound<'_, PyAny>) -> PyResult<Option<i64>> {
         let metadata = recordable(metadata, "metadata", usize::MAX)?;

@@ -62,6 +62,13 @@ impl History {
         claim.host.as_ref().filter(|_| is_unsettled && claim.host == self.loans.host)
     }
 
+    /// The messages that must be copied to the host first, in order, because the start has not
+    /// forwarded them. Their senders have found no host yet, or have died.
+    pub fn unforwarded_before<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Arc<Message>> {
+        let earlier = self.undelivered().take_while(move |it| it.id != id);
+        earlier.filter(|it| matches!(it.body, MessageBody::Value { .. }))
+    }
+
     /// Whether a run has kept this message before the start joined another. A repeat must not go to
     /// that other run, which does not know its id.
     pub fn has_left_behind(&self, id: &str) -> bool {
