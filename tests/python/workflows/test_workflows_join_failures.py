@@ -143,25 +143,21 @@ async def test_a_send_does_not_overtake_messages_that_its_start_has_not_forwarde
     async def has_no_host_yet(workflows, run_id):
         return False
 
-    at = datetime(2027, 1, 4, tzinfo=timezone.utc)
-    earlier = ["text", b"\xff", [n / 7 for n in range(400)], {"at": at, "pair": (1, None)}, 2**70]
     async with on_journal(workflows=[chat]) as worker:
         await busy(worker, "a", "b")
     async with on_journal(workflows=[]) as sender:
-        for value in earlier:
-            assert await sender.send("first", "says", value)
+        assert await sender.send("a", "says", 0)
         with monkeypatch.context() as patch:
             patch.setattr(service_workflows, "has_host", has_no_host_yet)
-            for value in earlier:
-                assert await sender.send("a", "says", value)
-        assert await sender.send("a", "says", "later")
+            assert await sender.send("a", "says", 1)
+        for number in (2, 3):
+            assert await sender.send("a", "says", number)
     async with on_journal(workflows=[chat]) as worker:
         await worker.send("first", "verdict", "fine")
         await worker.wait_for("a", PATIENCE)
         await worker.send("first", "says", "bye")
         heard = await worker.get_workflow("first").result(PATIENCE)
-    direct = heard[4 : 4 + len(earlier)]
-    assert heard == ["first", "think", "a", "b", *direct, *direct, "later"]
+    assert heard == ["first", "think", "a", "b", *range(4)]
 
 
 @durable.workflow

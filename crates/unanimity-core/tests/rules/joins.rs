@@ -47,8 +47,8 @@ enum Flaw {
     ReturnIgnored,
     /// A message for an open start goes only to its host, so the start cannot know a repeat.
     StartBypassed,
-    /// A sender copies only its own message to the host.
-    EarlierMessagesSkipped,
+    /// A sender copies its message to a host that lacks an earlier one.
+    GapIgnored,
 }
 
 struct Row {
@@ -276,13 +276,12 @@ impl World {
         self.pause_briefly();
         let history = self.rows[run].history();
         if let Some(host) = history.host_for(id).filter(|_| is_sent) {
-            let skips = self.flaw == Some(Flaw::EarlierMessagesSkipped);
-            for earlier in history.unforwarded_before(id).filter(|_| !skips) {
+            let earlier = history.unforwarded_before(id);
+            let has_gap = earlier.is_some_and(|it| !self.rows[host].history().has_message(it));
+            if !has_gap || self.flaw == Some(Flaw::GapIgnored) {
                 self.pause_briefly();
-                self.deliver(host, &earlier.id, body());
+                self.deliver(host, id, body());
             }
-            self.pause_briefly();
-            self.deliver(host, id, body());
         }
         is_sent
     }
@@ -525,7 +524,7 @@ fn each_accepted_message_is_read_once_and_in_order_or_reported_with_a_failed_run
 #[test]
 fn a_copy_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_host() {
     const SEED: u64 = 773_141_973;
-    let flaw = Some(Flaw::EarlierMessagesSkipped);
+    let flaw = Some(Flaw::GapIgnored);
     assert_eq!(simulate(SEED, flaw), Err("messages are out of order"), "choose another seed");
     assert_eq!(simulate(SEED, None), Ok(()));
 }

@@ -95,13 +95,9 @@ impl RunHistory {
         self.0.host_for(id).map(ToString::to_string)
     }
 
-    /// The messages that the host needs before this one. Each begins with its id, topic and value.
-    fn unforwarded_before<'py>(
-        &self,
-        py: Python<'py>,
-        id: &str,
-    ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
-        self.0.unforwarded_before(id).map(|it| message_row(py, it)).collect()
+    /// The id of the message that the host must have before it gets a copy of this one.
+    fn unforwarded_before(&self, id: &str) -> Option<String> {
+        self.0.unforwarded_before(id).map(ToString::to_string)
     }
 
     /// The deadline of the run, given the metadata of its request.

@@ -575,24 +575,26 @@ class Workflows:
         may_have_host = joined_sends is None or joined_sends != self.runs.sends_to_joined_starts()
         if is_sent and may_have_host and topic not in (CANCEL_TOPIC, RETRY_TOPIC):
             try:
-                await self._copy_to_host(run_id, message_id, topic, value)
+                if host := await self._host_for(run_id, message_id):
+                    await self.call(self.runs.send, host, message_id, topic, value)
             except UnanimityError as error:
                 # The message is recorded, and its start forwards it.
                 _logger.warning("a message for the run %s may be read late: %s", run_id, error)
         return is_sent
 
-    async def _copy_to_host(self, run_id: str, message_id: str, topic: str, value: Any) -> None:
-        """Copy a message that an open start has got to its host, so no later start overtakes it."""
+    async def _host_for(self, run_id: str, message_id: str) -> str | None:
+        """Return the run that needs a copy of a message that an open start has got."""
         driver = self.drivers.get(run_id)
         if (driver is not None and driver.run is not None) or not await has_host(self, run_id):
-            return
+            return None
         if (records := await self.internals.run_records(run_id)) is None:
-            return
-        history = RunHistory(records)
-        if host := history.host_for(message_id):
-            for earlier in history.unforwarded_before(message_id):
-                await self.call(self.runs.send, host, *earlier[:3])
-            await self.call(self.runs.send, host, message_id, topic, value)
+            return None
+        start = RunHistory(records)
+        host = start.host_for(message_id)
+        if host is None or (earlier := start.unforwarded_before(message_id)) is None:
+            return host
+        records = await self.internals.run_records(host)
+        return host if records is not None and RunHistory(records).has_message(earlier) else None
 
     def note_skipped(self, run_id: str, topic: str, problem: str) -> None:
         """Record that a run has skipped a message. Any thread and event loop may call this."""

@@ -62,11 +62,11 @@ impl History {
         claim.host.as_ref().filter(|_| is_unsettled && claim.host == self.loans.host)
     }
 
-    /// The messages that must be copied to the host first, in order, because the start has not
-    /// forwarded them. Their senders have found no host yet, or have died.
-    pub fn unforwarded_before<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a Arc<Message>> {
-        let earlier = self.undelivered().take_while(move |it| it.id != id);
-        earlier.filter(|it| matches!(it.body, MessageBody::Value { .. }))
+    /// The last message before this one that the start has not forwarded. If the host lacks it, a
+    /// copy of this one would overtake it, so the sender leaves both to the start.
+    pub fn unforwarded_before(&self, id: &str) -> Option<&Text> {
+        let earlier = self.undelivered().take_while(|it| it.id != id);
+        earlier.filter(|it| matches!(it.body, MessageBody::Value { .. })).last().map(|it| &it.id)
     }
 
     /// Whether a run has kept this message before the start joined another. A repeat must not go to
