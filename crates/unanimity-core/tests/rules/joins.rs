@@ -530,6 +530,19 @@ fn a_copy_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_
 }
 
 #[test]
+fn a_copy_does_not_overtake_a_cancellation() {
+    const SEED: u64 = 3_002_927;
+    let flaw = Some(Flaw::GapIgnored);
+    assert_eq!(simulate(SEED, flaw), Err("a message is read twice"), "choose another seed");
+    assert_eq!(simulate(SEED, None), Ok(()));
+}
+
+#[test]
+fn a_repeat_does_not_reach_the_next_run_after_the_first_has_closed_between_two_messages() {
+    assert_eq!(simulate(773_143_766, None), Ok(()));
+}
+
+#[test]
 fn every_planted_flaw_is_detected() {
     let flaws = [
         (Flaw::DoubtIgnored, "a message is read twice"),

@@ -26,8 +26,6 @@ pub(crate) struct Loans {
     pub(crate) lent: BTreeMap<Text, CoordinationId>,
     /// In a start: the run that it has lent to, unless that has returned a message.
     pub(crate) host: Option<CoordinationId>,
-    /// In a start: the messages that its earlier hosts have kept.
-    left_behind: BTreeSet<Text>,
     /// In a host: the loans without a receipt, those with one, and the returned messages.
     borrowed: BTreeSet<Loan>,
     acknowledged: BTreeSet<Loan>,
@@ -62,17 +60,21 @@ impl History {
         claim.host.as_ref().filter(|_| is_unsettled && claim.host == self.loans.host)
     }
 
-    /// The last message before this one that the start has not forwarded. If the host lacks it, a
-    /// copy of this one would overtake it, so the sender leaves both to the start.
+    /// The last message or cancellation before this one that the start has not forwarded. If the
+    /// host lacks it, a copy of this one would overtake it, so the sender leaves both to the start.
     pub fn unforwarded_before(&self, id: &str) -> Option<&Text> {
-        let earlier = self.undelivered().take_while(|it| it.id != id);
-        earlier.filter(|it| matches!(it.body, MessageBody::Value { .. })).last().map(|it| &it.id)
+        self.undelivered().take_while(|it| it.id != id).last().map(|it| &it.id)
     }
 
-    /// Whether a run has kept this message before the start joined another. A repeat must not go to
-    /// that other run, which does not know its id.
+    /// Whether the start has forwarded this message, possibly to another run than the one that it
+    /// has joined in the end. A repeat must not go to that last run, which may not know its id.
     pub fn has_left_behind(&self, id: &str) -> bool {
-        self.loans.left_behind.contains(id)
+        let mut hosts = self.inbox.iter().filter_map(|it| match &it.body {
+            MessageBody::Notice { notice: Notice::Joined(run), .. } => Some(run),
+            _ => None,
+        });
+        let has_moved = hosts.next().is_some_and(|first| hosts.any(|it| it != first));
+        has_moved && id != CANCEL_ID && self.forwarded.contains(id)
     }
 
     pub(crate) fn apply_join(&mut self, event: &JoinEvent) {
@@ -89,7 +91,6 @@ impl History {
                 self.forwarded.remove(id);
                 // A start that was cancelled through its own handle must not begin a run.
                 self.forwarded.remove(CANCEL_ID);
-                loans.left_behind.clone_from(&self.forwarded);
             }
             JoinEvent::Acknowledged(id, run) => {
                 let loan = (id.clone(), run.clone());
