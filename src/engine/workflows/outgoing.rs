@@ -251,7 +251,7 @@ impl Core {
                     if History::of(log).has_left_behind(&message.id))
             };
             match log.map(|log| log.as_ref().is_some_and(is_repeated)) {
-                Ok(true) => reply.send(Ok(true)),
+                Ok(true) => core.report_if_open(joined, reply),
                 Ok(false) => {
                     let append = Append { id: joined, ..append };
                     let reply = core.redirected(&append, reply);
@@ -261,6 +261,20 @@ impl Core {
             }
         };
         runs.read_run(start, RunQuery::ALL, self.reply(redirect));
+    }
+
+    /// Answers a repeated message like a new one, without recording it.
+    fn report_if_open(&self, run: CoordinationId, reply: SendReply) {
+        let runs = match self.runs_port() {
+            Ok(runs) => runs,
+            Err(error) => return reply.send(Err(error)),
+        };
+        let report = move |_: &Arc<Self>, log: Result<Option<RunLog>, JournalError>| {
+            let is_open = log.map(|log| log.is_some_and(|it| !it.summary.is_sealed));
+            reply.send(is_open.map_err(Into::into));
+        };
+        let summary = RunQuery { messages_from: u64::MAX, with_history: false, batches_from: 0 };
+        runs.read_run(run, summary, self.reply(report));
     }
 }
 

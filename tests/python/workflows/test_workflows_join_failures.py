@@ -207,8 +207,10 @@ async def test_a_send_looks_for_a_host_only_if_its_run_has_one(
 
 
 @pytest.mark.parametrize("joins_again", [False, True])
-async def test_a_repeated_message_for_an_open_start_is_read_once(joins_again: bool) -> None:
-    async with memory_service(workflows=[chat]) as service:
+async def test_a_repeated_message_for_an_open_start_is_read_once(
+    joins_again: bool, on_journal: NewService
+) -> None:
+    async with on_journal(workflows=[chat]) as service:
         first, *others = await busy(service, *(["think", "a"] if joins_again else ["think"]))
         assert await others[-1].send("verdict", "rude", id="once")
         with pytest.raises(Rude):
@@ -225,6 +227,7 @@ async def test_a_repeated_message_for_an_open_start_is_read_once(joins_again: bo
             await others[-1].send(topic, text)
         heard = ["think", "think", *["a"] * joins_again, "think"]
         assert await others[-1].result(PATIENCE) == heard
+        assert not await others[-1].send("verdict", "rude", id="once")
 
 
 async def test_a_plain_message_stays_listed_and_a_rerun_gets_no_returned_one() -> None:

@@ -50,9 +50,9 @@ impl History {
         self.has_message(id) && !self.has_returned(id)
     }
 
-    /// The run that needs a copy of a message in this start's inbox, so that no later start
-    /// overtakes it. The start offers the message to that run before any other, so a copy is never
-    /// read twice.
+    /// The run that needs a copy of a message in this start's inbox, or a later start may overtake
+    /// it. The start offers the message to that run before any other, so a copy is never read
+    /// twice. See [`Self::unforwarded_before`] for when there must be no copy.
     pub fn host_for(&self, id: &str) -> Option<&CoordinationId> {
         let is_unsettled = self.began_at.is_none() && !self.forwarded.contains(id);
         // Until the start lets the next one join, a copy could only overtake its earlier messages.
@@ -66,8 +66,8 @@ impl History {
         self.undelivered().take_while(|it| it.id != id).last().map(|it| &it.id)
     }
 
-    /// Whether the start has forwarded this message, possibly to another run than the one that it
-    /// has joined in the end. A repeat must not go to that last run, which may not know its id.
+    /// Whether the start was told to join several runs, and has forwarded this message to one. A
+    /// repeat must not go to the last one, which may not know its id. A cancellation must.
     pub fn has_left_behind(&self, id: &str) -> bool {
         let mut hosts = self.inbox.iter().filter_map(|it| match &it.body {
             MessageBody::Notice { notice: Notice::Joined(run), .. } => Some(run),
