@@ -542,6 +542,14 @@ fn a_repeat_does_not_reach_the_next_run_after_the_first_has_closed_between_two_m
     assert_eq!(simulate(773_143_766, None), Ok(()));
 }
 
+/// A known fault. The sender finds no host yet, and the start reports its host before it has seen
+/// the message. Reading the inbox before that report would cost each start another commit.
+#[test]
+#[should_panic(expected = "messages are out of order")]
+fn a_later_start_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_host() {
+    simulate(4_018_881, None).unwrap();
+}
+
 #[test]
 fn every_planted_flaw_is_detected() {
     let flaws = [
