@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from contextlib import closing, suppress
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -12,11 +14,13 @@ from unanimity import (
     CoordinationService,
     CoordinationType,
     InProcessEventBus,
+    JournalError,
     MemoryStore,
     SqliteStore,
     TransactionAborted,
     durable,
 )
+from unanimity._coordination.internals import Internals
 from waiting import until
 
 KEYS = {"rows": "facts.id"}
@@ -43,6 +47,38 @@ async def test_a_list_that_starts_with_a_number_is_searched(value, stores, make_
             tx.on("cache").delete("payment")
         await service.erase("ann", KEYS)
         assert await service.describe("payment") is None
+
+
+# SQLite locks this byte of the index while a process checkpoints the write-ahead log.
+CHECKPOINT = """import fcntl, sys
+index = open(sys.argv[1], "r+b")
+fcntl.lockf(index, fcntl.LOCK_EX, 1, 121), print(flush=True), sys.stdin.read()"""
+
+
+@pytest.mark.parametrize("is_patient", [True, False])
+async def test_an_erasure_waits_for_another_process_to_let_go_of_the_journal(
+    is_patient, stores, tmp_path, monkeypatch
+):
+    async def call_engine(internals, method, *arguments):
+        try:
+            return await original(internals, method, *arguments)
+        except JournalError:
+            rejections.append(method)
+            if len(rejections) == 10:
+                other.stdin.close()
+            raise
+
+    original, rejections, journal = Internals.call_engine, [], tmp_path / "journal.db"
+    async with CoordinationService(stores, journal=journal) as service:
+        async with service.transaction() as tx:
+            tx.add(**REJECTED)
+        monkeypatch.setattr(Internals, "call_engine", call_engine)
+        command = [sys.executable, "-c", CHECKPOINT, f"{journal}-shm"]
+        with Popen(command, stdin=PIPE, stdout=PIPE) as other:
+            other.stdout.readline()
+            receipt = await service.erase("ann", KEYS, patience=30 if is_patient else 0.3)
+    assert rejections
+    assert ("write-ahead log" in str(receipt.left)) is not is_patient
 
 
 def put(key, value, **fields):

@@ -10,11 +10,13 @@ names locations, but has none of the values in them.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from glob import escape
 from pathlib import Path
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from ..._backends.events.buses import InProcessEventBus, JournalEventBus
@@ -60,7 +62,7 @@ if TYPE_CHECKING:
 _IDS_PER_BATCH = 200
 # Each round finds new data for as long as other callers keep writing about the person.
 _ROUNDS_MAX = 10
-_PURGES_MAX = 5
+_PURGES_MIN = 5
 _PAUSE_SECONDS = 0.1
 # The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
 _REWRITE_BYTES_MAX = 8 << 20
@@ -423,7 +425,9 @@ class Eraser:
     async def _purge(self, notes: list[str], rewrites: bool, receipt: Erasure) -> None:
         """Remove obsolete notes, and the last copies of all removed and dropped records."""
         internals = Internals(self._service)
-        for attempt in range(1, _PURGES_MAX + 1):
+        # Other processes on a busy file journal can be in the way many times in a row.
+        deadline = monotonic() + self._scope.patience
+        for attempt in itertools.count(1):
             try:
                 await self._journal.remove_coordinations(notes)
                 if not internals.is_journal_in_cluster:
@@ -431,8 +435,9 @@ class Eraser:
             except UnanimityError as error:
                 if "journal" in receipt.locations:
                     return
-                if attempt == _PURGES_MAX:
+                if attempt >= _PURGES_MIN and monotonic() >= deadline:
                     receipt.left.append(f"removed records in the journal's files: {error}")
+                    return
                 await asyncio.sleep(_PAUSE_SECONDS)
             else:
                 return
