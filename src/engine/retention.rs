@@ -211,14 +211,18 @@ impl Coordinator {
         });
     }
 
-    /// Overwrites the removed and dropped records in the journal's files. SQLite leaves copies of
-    /// rows that it has moved between pages, which only go away if `rewrites` is set.
-    pub fn purge(&self, rewrites: bool, reply: EngineReply<u64>) {
+    /// Rewrites the journal's file, which removes the copies of rows that SQLite has moved between
+    /// pages. Returns the number of bytes freed.
+    pub fn shrink(&self, reply: EngineReply<u64>) {
+        let journal = Arc::clone(&self.core.ports.journal);
+        let shrink = async move { Ok(answer_of(|reply| journal.shrink(reply)).await?) };
+        self.core.ports.runtime.spawn_boxed(async move { reply.send(shrink.await) });
+    }
+
+    /// Overwrites the removed and dropped records in the journal's files.
+    pub fn purge(&self, reply: EngineReply<u64>) {
         let journal = Arc::clone(&self.core.ports.journal);
         let purge = async move {
-            if rewrites {
-                answer_of(|reply| journal.shrink(reply)).await?;
-            }
             let none = Removable::WithIds([].into());
             Ok(answer_of(|reply| journal.retain_some(Duration::ZERO, none, 1, reply)).await?)
         };

@@ -21,6 +21,7 @@ from unanimity import (
     durable,
 )
 from unanimity._coordination.internals import Internals
+from unanimity._engine import Coordinator
 from waiting import until
 
 KEYS = {"rows": "facts.id"}
@@ -60,6 +61,7 @@ async def test_an_erasure_waits_for_another_process_to_let_go_of_the_journal(
     is_patient, stores, tmp_path, monkeypatch
 ):
     async def call_engine(internals, method, *arguments):
+        calls.append(method)
         try:
             return await original(internals, method, *arguments)
         except JournalError:
@@ -68,7 +70,8 @@ async def test_an_erasure_waits_for_another_process_to_let_go_of_the_journal(
                 other.stdin.close()
             raise
 
-    original, rejections, journal = Internals.call_engine, [], tmp_path / "journal.db"
+    calls, rejections = [], []
+    original, journal = Internals.call_engine, tmp_path / "journal.db"
     async with CoordinationService(stores, journal=journal) as service:
         async with service.transaction() as tx:
             tx.add(**REJECTED)
@@ -77,7 +80,7 @@ async def test_an_erasure_waits_for_another_process_to_let_go_of_the_journal(
         with Popen(command, stdin=PIPE, stdout=PIPE) as other:
             other.stdout.readline()
             receipt = await service.erase("ann", KEYS, patience=30 if is_patient else 0.3)
-    assert rejections
+    assert rejections and calls.count(Coordinator.shrink) == 1
     assert ("write-ahead log" in str(receipt.left)) is not is_patient
 
 

@@ -560,9 +560,14 @@ impl Coordinator {
         self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, may_run_again, reply))
     }
 
+    /// Rewrites the journal's file without its free space.
+    fn shrink(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, none, |engine, reply| engine.shrink(reply))
+    }
+
     /// Overwrites what the journal's files still have of removed and dropped records.
-    fn purge(&self, py: Python<'_>, rewrites: bool, future: Py<PyAny>) -> PyResult<()> {
-        self.engine.ask(py, future, none, |engine, reply| engine.purge(rewrites, reply))
+    fn purge(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, none, |engine, reply| engine.purge(reply))
     }
 
     /// Counts the coordinations that finished more than `age` seconds ago. Unless `all` is set,

@@ -63,6 +63,8 @@ _IDS_PER_BATCH = 200
 # Each round finds new data for as long as other callers keep writing about the person.
 _ROUNDS_MAX = 10
 _PURGES_MIN = 5
+# Protected blocks wait while an erasure retries.
+_PURGE_SECONDS_MAX = 10
 _PAUSE_SECONDS = 0.1
 # The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
 _REWRITE_BYTES_MAX = 8 << 20
@@ -426,12 +428,17 @@ class Eraser:
         """Remove obsolete notes, and the last copies of all removed and dropped records."""
         internals = Internals(self._service)
         # Other processes on a busy file journal can be in the way many times in a row.
-        deadline = monotonic() + self._scope.patience
+        deadline = monotonic() + min(self._scope.patience, _PURGE_SECONDS_MAX)
         for attempt in itertools.count(1):
             try:
                 await self._journal.remove_coordinations(notes)
-                if not internals.is_journal_in_cluster:
-                    await internals.call_engine(Coordinator.purge, rewrites)
+                if internals.is_journal_in_cluster:
+                    return
+                if rewrites:
+                    await internals.call_engine(Coordinator.shrink)
+                    # Each rewrite adds a copy of the whole file to the write-ahead log.
+                    rewrites = False
+                await internals.call_engine(Coordinator.purge)
             except UnanimityError as error:
                 if "journal" in receipt.locations:
                     return
