@@ -233,6 +233,35 @@ async def test_runs_of_a_removed_workflow_are_ended_and_free_their_slots(process
             await new.get_workflow(id).result()
 
 
+async def test_a_run_whose_step_is_queued_gives_up_its_slot_after_its_last_worker_has_stopped(
+    process,
+):
+    runs, steps = durable.Queue("runs", max_running=1), durable.Queue("steps", max_running=1)
+
+    @durable.step(queue=steps)
+    async def embed():
+        return "embedded"
+
+    @durable.workflow(queue=runs)
+    async def removed():
+        return await embed()
+
+    @durable.workflow(queue=runs)
+    async def kept():
+        return "done"
+
+    old = await process(removed)
+    assert await (await old.start_workflow(removed)).result() == "embedded"
+    await old.get_queue("steps").pause()
+    run = await old.start_workflow(removed, id="begun")
+    await shows(run, "steps")
+    await old.close(0)
+    new = await process(kept)
+    assert await (await new.start_workflow(kept)).result() == "done"
+    await new.get_queue("steps").resume()
+    assert await (await process(removed)).get_workflow("begun").result() == "embedded"
+
+
 @pytest.mark.parametrize("has_code", [True, False])
 async def test_a_cancellation_has_the_same_text_with_and_without_the_code(tmp_path, has_code):
     @durable.workflow

@@ -18,7 +18,7 @@ use crate::model::notes::WORKFLOW_KEY;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::model::workflow::dispatcher::KEYS_PREFIX;
+use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use crate::model::workflow::history::{CallKind, Completion, Entry, Publication};
 use crate::model::workflow::queue::{Change, Holder, QueueEntry, Rate, Stage};
 use crate::model::workflow::run::{MessageBody, RunState};
@@ -59,15 +59,28 @@ pub(super) fn unfinished(row: &Coordination) -> Option<String> {
         .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))
 }
 
-/// Checks that processes without the code have freed all slots and carried out the cancellations.
+/// The number of runs that are suspended with a slot of this queue, until a step gets its slot.
+fn sleepers_in(workflows: &Workflows, queue: &CoordinationId) -> usize {
+    let sleeps = |row: &&Arc<Coordination>| {
+        Kind::of(&row.request.id).has_queue()
+            && matches!(row.records.last(), Some((_, Record::Suspended { .. })))
+            && status(row).queue.as_deref() == Some("steps")
+    };
+    if *queue == queue_id("runs") { rows(workflows).iter().filter(sleeps).count() } else { 0 }
+}
+
+/// Checks that processes without the code have freed the slots and carried out the cancellations.
+/// A queue wakes a suspended run for its slot only when another run is waiting.
 pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
     workflows.network.count("times without workers");
     for row in rows(workflows).iter().filter(|row| row.ended_at().is_none()) {
         let id = &row.request.id;
         if row.request.is_dispatcher() {
-            let running = status(row).load.as_ref().map_or(0, |load| load.running);
+            let (waiting, running) =
+                status(row).load.as_ref().map_or((0, 0), |load| (load.waiting, load.running));
+            let unclaimed = if waiting == 0 { sleepers_in(workflows, id) } else { 0 };
             ensure(
-                running == 0 || id.as_str().contains(KEYS_PREFIX),
+                running <= unclaimed || id.as_str().contains(KEYS_PREFIX),
                 &format!("{id} has a slot in use"),
             )?;
         } else if bodies(row).any(|it| matches!(it, MessageBody::Cancel { .. })) {

@@ -68,6 +68,12 @@ fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
     });
 }
 
+#[test]
+fn runs_whose_steps_are_queued_finish_after_a_time_without_workers() {
+    const SEED: u64 = 3_233_536;
+    check(SEED..SEED + 1, &["times without workers"], |seed, is_traced| run(seed, None, is_traced));
+}
+
 mod long {
     use super::super::super::seeds_test::check_flaws;
     use super::*;
