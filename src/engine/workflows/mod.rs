@@ -1,6 +1,7 @@
 //! Executes the effects of runs, queues and schedules, and connects them to the workers.
 
 pub(super) mod dispatchers;
+mod host_copies;
 pub(super) mod messages;
 pub(super) mod outgoing;
 mod overdue_runs;

@@ -90,7 +90,7 @@ async def chat(user: str) -> None:
         await step(await durable.receive("says"))
 
 
-@pytest.mark.parametrize(("is_apart", "most"), [(False, 12), (True, 21)], ids=["worker", "caller"])
+@pytest.mark.parametrize(("is_apart", "most"), [(False, 12), (True, 22)], ids=["worker", "caller"])
 async def test_write_transactions_per_message_to_a_joined_run(postgres, database, is_apart, most):
     dsn, counts = postgres.dsn(database), []
     async with (

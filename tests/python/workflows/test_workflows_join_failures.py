@@ -137,7 +137,7 @@ async def test_sends_to_open_starts_keep_their_order_from_any_process(
     assert heard == ["first", "think", "a", "b", "c", *range(10)]
 
 
-async def test_a_send_does_not_overtake_messages_that_its_start_has_not_forwarded(
+async def test_sends_and_later_starts_do_not_overtake_messages_that_a_start_has_not_forwarded(
     on_journal, monkeypatch
 ):
     async def has_no_host_yet(workflows, run_id):
@@ -152,12 +152,15 @@ async def test_a_send_does_not_overtake_messages_that_its_start_has_not_forwarde
             assert await sender.send("a", "says", 1)
         for number in (2, 3):
             assert await sender.send("a", "says", number)
+        assert await sender.send("first", "says", 4)
+        await say(sender, "c", 5)
     async with on_journal(workflows=[chat]) as worker:
         await worker.send("first", "verdict", "fine")
-        await worker.wait_for("a", PATIENCE)
+        for start in ("a", "c"):
+            await worker.wait_for(start, PATIENCE)
         await worker.send("first", "says", "bye")
         heard = await worker.get_workflow("first").result(PATIENCE)
-    assert heard == ["first", "think", "a", "b", *range(4)]
+    assert heard == ["first", "think", "a", "b", *range(6)]
 
 
 @durable.workflow

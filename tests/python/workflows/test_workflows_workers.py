@@ -32,7 +32,8 @@ from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note
 from waiting import PATIENCE, until
-from workflow_journals import shows, variants
+from workflow_journals import quick_suspension as quick_suspension
+from workflow_journals import shows, until_suspended, variants
 
 UNSERVED = "no live process has the workflow 'ingest'"
 # For a rule of the worker, where other tests here cover the handover on every journal.
@@ -234,7 +235,7 @@ async def test_runs_of_a_removed_workflow_are_ended_and_free_their_slots(process
 
 
 async def test_a_run_whose_step_is_queued_gives_up_its_slot_after_its_last_worker_has_stopped(
-    process,
+    process, quick_suspension
 ):
     runs, steps = durable.Queue("runs", max_running=1), durable.Queue("steps", max_running=1)
 
@@ -255,6 +256,7 @@ async def test_a_run_whose_step_is_queued_gives_up_its_slot_after_its_last_worke
     await old.get_queue("steps").pause()
     run = await old.start_workflow(removed, id="begun")
     await shows(run, "steps")
+    await until_suspended(old, "begun")
     await old.close(0)
     new = await process(kept)
     assert await (await new.start_workflow(kept)).result() == "done"

@@ -18,7 +18,7 @@ use unanimity_core::model::time::Timestamp;
 use unanimity_core::model::value::{Text, Value};
 use unanimity_core::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use unanimity_core::model::workflow::history::{Completion, Entry, Event};
-use unanimity_core::model::workflow::queue::{Notice, Report, RunOptions, Succession};
+use unanimity_core::model::workflow::queue::{Notice, RECEIPT, Report, RunOptions, Succession};
 use unanimity_core::model::workflow::run::{
     CANCEL_ID, Message, MessageBody, RECEIVE_PATCH, RunLog,
 };
@@ -49,6 +49,12 @@ enum Flaw {
     StartBypassed,
     /// A sender copies its message to a host that lacks an earlier one.
     GapIgnored,
+    /// A repeat goes to the last run that its start has joined, although an earlier one has it.
+    RepeatRedirected,
+    /// A start reads only those messages of users about which it has been notified.
+    NotificationTrusted,
+    /// A start no longer names its host, once that has read the messages of the start's request.
+    HostForgotten,
 }
 
 struct Row {
@@ -76,6 +82,20 @@ impl Row {
 
     fn history(&self) -> History {
         History::of(&self.read(0, true))
+    }
+
+    fn is_joining(&self) -> bool {
+        let is_notice = |it: &Arc<Message>| {
+            matches!(it.body, MessageBody::Notice { notice: Notice::Joined(_), .. })
+        };
+        let status = &self.log.summary.status;
+        !self.has_begun && status.joined.is_none() && self.log.messages.iter().any(is_notice)
+    }
+
+    fn has_receipt(&self) -> bool {
+        let is_receipt =
+            |it: &Arc<Message>| matches!(it.body, MessageBody::Notice { ticket: RECEIPT, .. });
+        self.log.messages.iter().any(is_receipt)
     }
 
     /// The messages that a failed run reports as unread.
@@ -115,6 +135,8 @@ struct Owner {
     machine: Box<dyn RunMachine>,
     effects: VecDeque<Effect>,
     responses: Vec<RunInput>,
+    /// A notification that was lost, and when a poll makes up for it.
+    poll: Option<(Timestamp, u64)>,
     /// When the function returns, unless it receives a message first.
     timer: Timestamp,
     /// Until when a slow function keeps the run from doing anything.
@@ -127,6 +149,9 @@ struct World {
     now: Timestamp,
     idle: Duration,
     timeout: Option<Duration>,
+    /// The chance in percent that the notification about a user's message is lost.
+    losses: usize,
+    is_aiming: bool,
     rows: BTreeMap<CoordinationId, Row>,
     owners: Vec<Owner>,
     accepted: Vec<Text>,
@@ -206,6 +231,7 @@ impl World {
             machine,
             effects,
             responses,
+            poll: None,
             timer: self.now,
             busy_until: self.now,
         });
@@ -218,10 +244,17 @@ impl World {
         if let MessageBody::Notice { notice: Notice::Granted { .. }, .. } = message.body {
             row.granted_at.get_or_insert(self.now);
         }
+        let is_lost = message.body.is_for_function() && self.random.chance(self.losses);
         row.log.messages.push(message);
         row.log.summary.messages += 1;
+        let count = row.log.summary.messages;
         for owner in self.owners.iter_mut().filter(|it| it.id == *to) {
-            owner.responses.push(RunInput::Notified(row.log.summary.messages));
+            if owner.poll.is_some() || is_lost {
+                let at = owner.poll.map_or(self.now + self.random.millis(10, 1_000), |it| it.0);
+                owner.poll = Some((at, count));
+            } else {
+                owner.responses.push(RunInput::Notified(count));
+            }
         }
         Sent::Recorded
     }
@@ -258,7 +291,8 @@ impl World {
         let summary = &self.rows[run].log.summary;
         let to =
             summary.status.joined.as_ref().filter(|_| summary.is_sealed).unwrap_or(run).clone();
-        if to != *run && self.rows[run].history().has_left_behind(id) {
+        let is_checked = to != *run && self.flaw != Some(Flaw::RepeatRedirected);
+        if is_checked && self.rows[run].history().has_left_behind(id) {
             return true;
         }
         let message = Arc::new(Message { id: id.into(), sent_at: self.now, body, lender: None });
@@ -269,18 +303,20 @@ impl World {
     fn say(&mut self, run: &CoordinationId, id: &Text) -> bool {
         let body = || MessageBody::Value { topic: "says".into(), value: "".into() };
         if self.flaw == Some(Flaw::StartBypassed) {
-            let host = self.rows[run].history().host_for(id).cloned();
+            let host = self.rows[run].log.summary.status.joined.clone();
             return host.iter().chain([run]).any(|to| self.deliver(to, id, body()));
         }
         let is_sent = self.deliver(run, id, body());
+        let row = &self.rows[run];
+        let is_forgotten = self.flaw == Some(Flaw::HostForgotten) && row.has_receipt();
+        let has_host = row.log.summary.status.joined.is_some() && !is_forgotten;
         self.pause_briefly();
         let history = self.rows[run].history();
-        if let Some(host) = history.host_for(id).filter(|_| is_sent) {
-            let earlier = history.unforwarded_before(id);
-            let has_gap = earlier.is_some_and(|it| !self.rows[host].history().has_message(it));
-            if !has_gap || self.flaw == Some(Flaw::GapIgnored) {
+        if let Some((host, mut copies)) = history.copies_up_to(id).filter(|_| is_sent && has_host) {
+            copies.retain(|it| it.id == *id || self.flaw != Some(Flaw::GapIgnored));
+            for message in copies {
                 self.pause_briefly();
-                self.deliver(host, id, body());
+                self.append(host, message);
             }
         }
         is_sent
@@ -358,7 +394,10 @@ impl World {
     fn respond_to(&mut self, owner: &mut Owner, effect: RunEffect) -> Option<RunInput> {
         Some(match effect {
             RunEffect::Read { messages_from, with_history } => {
-                let log = self.rows[&owner.id].read(messages_from, with_history);
+                let mut log = self.rows[&owner.id].read(messages_from, with_history);
+                if self.flaw == Some(Flaw::NotificationTrusted) && owner.poll.is_some() {
+                    log.messages.truncate(if with_history { usize::MAX } else { 0 });
+                }
                 RunInput::Read(Some(Box::new(log)))
             }
             RunEffect::Activate(number, activation) => {
@@ -394,6 +433,8 @@ impl World {
 
     /// Lets an owner do one thing. Returns whether it continues.
     fn work(&mut self, owner: &mut Owner) -> bool {
+        let poll = owner.poll.take_if(|it| it.0 <= self.now);
+        owner.responses.extend(poll.map(|it| RunInput::Notified(it.1)));
         let takes_response = owner.effects.is_empty() || self.random.chance(30);
         let input = if takes_response && !owner.responses.is_empty() {
             Input::Run(owner.responses.swap_remove(self.random.below(owner.responses.len())))
@@ -449,10 +490,14 @@ impl World {
         }
     }
 
-    fn pause(&mut self) {
+    /// A randomly timed message rarely arrives while its run joins, so some pauses end then.
+    fn pause(&mut self, run: &CoordinationId) {
         let most = [2, 10, 50, 300][self.random.below(4)];
         for _ in 0..=self.random.below(most) {
             self.tick();
+            if self.is_aiming && self.rows[run].is_joining() {
+                return;
+            }
         }
     }
 }
@@ -462,6 +507,8 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
     let mut world = World {
         idle: random.millis(20, 800),
         timeout: Some(random.millis(300, 5_000)).filter(|_| random.chance(50)),
+        losses: [0, 20, 90][random.below(3)],
+        is_aiming: random.chance(50),
         random,
         flaw,
         now: Timestamp(1),
@@ -473,15 +520,16 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
     };
     world.begin(CoordinationRequest::of_dispatcher(&queue(), world.now).unwrap());
     let (mut run, mut to_repeat) = (queue(), Vec::new());
+    let starts = [30, 70][world.random.below(2)];
     for number in 0..MESSAGES {
         let message = Text::from(number.to_string());
-        let is_start = number == 0 || world.random.chance(70);
+        let is_start = number == 0 || world.random.chance(starts);
         if is_start {
             run = CoordinationId::new(&format!("run-{number}")).unwrap();
         }
         let mut is_accepted = is_start && world.start(&run, &message);
         for _ in 0..world.random.below(2) + usize::from(!is_accepted) {
-            world.pause();
+            world.pause(&run);
             is_accepted |= world.say(&run, &message);
         }
         let is_committed = is_start && flaw == Some(Flaw::MessageFollowsStart);
@@ -492,7 +540,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
         }
         to_repeat.extend(is_accepted.then(|| (run.clone(), message.clone())));
         world.accepted.extend((is_accepted || is_committed).then_some(message));
-        world.pause();
+        world.pause(&run);
         for (run, message) in to_repeat.iter().rev().take(4) {
             world.say(run, message);
         }
@@ -521,45 +569,26 @@ fn each_accepted_message_is_read_once_and_in_order_or_reported_with_a_failed_run
     }
 }
 
-#[test]
-fn a_copy_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_host() {
-    const SEED: u64 = 773_141_973;
-    let flaw = Some(Flaw::GapIgnored);
-    assert_eq!(simulate(SEED, flaw), Err("messages are out of order"), "choose another seed");
-    assert_eq!(simulate(SEED, None), Ok(()));
-}
-
-#[test]
-fn a_copy_does_not_overtake_a_cancellation() {
-    const SEED: u64 = 3_002_927;
-    let flaw = Some(Flaw::GapIgnored);
-    assert_eq!(simulate(SEED, flaw), Err("a message is read twice"), "choose another seed");
-    assert_eq!(simulate(SEED, None), Ok(()));
-}
-
-#[test]
-fn a_repeat_does_not_reach_the_next_run_after_the_first_has_closed_between_two_messages() {
-    assert_eq!(simulate(773_143_766, None), Ok(()));
-}
-
-/// A known fault. The sender finds no host yet, and the start reports its host before it has seen
-/// the message. Reading the inbox before that report would cost each start another commit.
-#[test]
-#[should_panic(expected = "messages are out of order")]
-fn a_later_start_does_not_overtake_a_message_that_arrived_while_its_start_recorded_the_host() {
-    simulate(4_018_881, None).unwrap();
-}
-
+/// The gate runs too few seeds to reach the rarer races, so each of these seeds must also pass.
 #[test]
 fn every_planted_flaw_is_detected() {
+    // Each flaw, its verdict, and the seed at which the search begins.
     let flaws = [
-        (Flaw::DoubtIgnored, "a message is read twice"),
-        (Flaw::MessageFollowsStart, "a message is lost"),
-        (Flaw::NoPlaceholder, "messages are out of order"),
-        (Flaw::ReturnIgnored, "a message is lost"),
-        (Flaw::StartBypassed, "a message is read twice"),
+        (Flaw::DoubtIgnored, "a message is read twice", 1),
+        (Flaw::MessageFollowsStart, "a message is lost", 1),
+        (Flaw::NoPlaceholder, "messages are out of order", 1),
+        (Flaw::ReturnIgnored, "a message is lost", 1),
+        (Flaw::StartBypassed, "a message is read twice", 1),
+        (Flaw::GapIgnored, "messages are out of order", 33),
+        (Flaw::GapIgnored, "a message is read twice", 2_194),
+        (Flaw::RepeatRedirected, "a message is read twice", 62),
+        (Flaw::NotificationTrusted, "messages are out of order", 325),
+        (Flaw::HostForgotten, "messages are out of order", 1_637),
     ];
-    for (flaw, verdict) in flaws {
-        assert!((1..200).any(|seed| simulate(seed, Some(flaw)) == Err(verdict)), "{flaw:?}");
+    for (flaw, verdict, first) in flaws {
+        let seed = (first..first + 10_000).find(|seed| simulate(*seed, Some(flaw)) == Err(verdict));
+        let seed = seed.unwrap_or_else(|| panic!("{flaw:?} is not detected"));
+        println!("{flaw:?}: SEED={seed}");
+        assert_eq!(simulate(seed, None), Ok(()), "SEED={seed}");
     }
 }

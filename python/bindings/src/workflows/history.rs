@@ -90,16 +90,6 @@ impl RunHistory {
         self.0.has_cancel_request()
     }
 
-    /// The run that needs a copy of a message for this start, after the start has got it.
-    fn host_for(&self, id: &str) -> Option<String> {
-        self.0.host_for(id).map(ToString::to_string)
-    }
-
-    /// The id of the message that the host must have before it gets a copy of this one.
-    fn unforwarded_before(&self, id: &str) -> Option<String> {
-        self.0.unforwarded_before(id).map(ToString::to_string)
-    }
-
     /// The deadline of the run, given the metadata of its request.
     fn deadline(&self, metadata: &Bound<'_, PyAny>) -> PyResult<Option<i64>> {
         let metadata = recordable(metadata, "metadata", usize::MAX)?;

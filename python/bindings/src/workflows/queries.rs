@@ -178,6 +178,12 @@ impl Runs {
         self.send_body(py, (run_id, id.into()), body, future)
     }
 
+    /// Copies a message that an open start has got to the run that the start has joined.
+    fn copy_to_host(&self, py: Python<'_>, run: &str, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (run, id) = (checked_id(py, run)?, Text::from(id));
+        self.engine.ask(py, future, none, |engine, reply| engine.copy_to_host(run, id, reply))
+    }
+
     /// How many messages have gone to starts that had a host. None if the journal cannot tell.
     fn sends_to_joined_starts(&self, py: Python<'_>) -> PyResult<Option<u64>> {
         Ok(self.engine.get(py)?.sends_to_joined_starts())

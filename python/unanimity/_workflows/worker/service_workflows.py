@@ -575,26 +575,16 @@ class Workflows:
         may_have_host = joined_sends is None or joined_sends != self.runs.sends_to_joined_starts()
         if is_sent and may_have_host and topic not in (CANCEL_TOPIC, RETRY_TOPIC):
             try:
-                if host := await self._host_for(run_id, message_id):
-                    await self.call(self.runs.send, host, message_id, topic, value)
+                if await self._is_joined_start(run_id):
+                    await self.call(self.runs.copy_to_host, run_id, message_id)
             except UnanimityError as error:
                 # The message is recorded, and its start forwards it.
                 _logger.warning("a message for the run %s may be read late: %s", run_id, error)
         return is_sent
 
-    async def _host_for(self, run_id: str, message_id: str) -> str | None:
-        """Return the run that needs a copy of a message that an open start has got."""
+    async def _is_joined_start(self, run_id: str) -> bool:
         driver = self.drivers.get(run_id)
-        if (driver is not None and driver.run is not None) or not await has_host(self, run_id):
-            return None
-        if (records := await self.internals.run_records(run_id)) is None:
-            return None
-        start = RunHistory(records)
-        host = start.host_for(message_id)
-        if host is None or (earlier := start.unforwarded_before(message_id)) is None:
-            return host
-        records = await self.internals.run_records(host)
-        return host if records is not None and RunHistory(records).has_message(earlier) else None
+        return (driver is None or driver.run is None) and await has_host(self, run_id)
 
     def note_skipped(self, run_id: str, topic: str, problem: str) -> None:
         """Record that a run has skipped a message. Any thread and event loop may call this."""

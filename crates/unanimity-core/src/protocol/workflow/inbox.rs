@@ -66,6 +66,11 @@ impl Reads {
         self.wants_messages |= self.outstanding.is_none();
     }
 
+    /// Requests a read of the inbox that begins after now, even if one is outstanding.
+    pub(crate) fn want_later_read(&mut self) {
+        self.wants_messages = true;
+    }
+
     /// Notes that the journal has at least one message that has not been read.
     pub(crate) fn expect_more(&mut self) {
         self.notified(self.received + 1);

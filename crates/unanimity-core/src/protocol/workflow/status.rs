@@ -81,7 +81,8 @@ impl Workflow {
         let (kept, queue) = (self.status.kept, self.awaited_queue());
         if self.is_queued() {
             let (state, due) = (RunState::Queued, self.start_time());
-            let host = self.history.loans.lent.values().next();
+            // Senders copy their messages to this run, even after it has read the loans.
+            let host = self.history.loans.lent.values().next().or(self.open_host());
             let joined = self.joined().or(host).cloned();
             return RunStatus { state, due, queue, joined, kept, ..RunStatus::default() };
         }

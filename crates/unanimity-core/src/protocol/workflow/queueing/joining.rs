@@ -9,6 +9,10 @@
 //! one, so a new owner settles a message that is in doubt before it sees a grant. A transaction's
 //! messages are in the request of the run that it starts, so the run can neither join nor finish
 //! without them.
+//!
+//! A start records its host, then reads its inbox and forwards what it finds, and only then lets
+//! the next start join. A sender records its message, and then looks for the host (see
+//! `History::copies_up_to`). One of them thus gets the message to the host ahead of later starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +50,8 @@ pub(crate) struct Joining {
     outstanding: Option<Request>,
     /// The runs that are known to accept no messages.
     closed: BTreeSet<CoordinationId>,
+    /// Whether a read of the inbox has been requested since the host was recorded.
+    has_reread: bool,
 }
 
 impl Joining {
@@ -128,7 +134,7 @@ impl Workflow {
         }
     }
 
-    fn open_host(&self) -> Option<&CoordinationId> {
+    pub(crate) fn open_host(&self) -> Option<&CoordinationId> {
         self.history.loans.host.as_ref().filter(|it| !self.slots.joining.closed.contains(*it))
     }
 
@@ -161,12 +167,32 @@ impl Workflow {
         self.slots.joining.target = None;
         if let Some(mut ticket) = self.history.tickets.of(Holder::Key).filter(|_| !is_void).cloned()
         {
-            // This lets the next start join.
             (ticket.claim.host, ticket.is_reported) = (Some(target.clone()), false);
             self.note(Entry::Ticket(Box::new(ticket)));
-            if self.respond_by().is_some() {
-                self.start = Start::Written;
-            }
+            self.slots.joining.has_reread = false;
+        }
+        true
+    }
+
+    /// Prepares the report of a recorded host, which lets the next start join: reads the inbox
+    /// again, and responds to the caller once everything in it is forwarded. Returns whether the
+    /// reports may be sent.
+    pub(crate) fn prepare_host_report(&mut self, effects: &mut Effects) -> bool {
+        let ticket = self.history.tickets.of(Holder::Key).filter(|it| !it.is_reported);
+        if !ticket.is_some_and(|it| it.stage == Stage::Requested && it.claim.host.is_some()) {
+            return true;
+        }
+        if !std::mem::replace(&mut self.slots.joining.has_reread, true) {
+            self.reads.want_later_read();
+        }
+        let has_unforwarded =
+            self.is_queued() && self.open_host().and(self.history.undelivered().next()).is_some();
+        if self.reads.is_active() || has_unforwarded {
+            return false;
+        }
+        if self.respond_by().is_some() {
+            self.start = Start::Written;
+            self.respond(&mut effects.late);
         }
         true
     }

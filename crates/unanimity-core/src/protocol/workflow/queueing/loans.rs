@@ -50,24 +50,22 @@ impl History {
         self.has_message(id) && !self.has_returned(id)
     }
 
-    /// The run that needs a copy of a message in this start's inbox, or a later start may overtake
-    /// it. The start offers the message to that run before any other, so a copy is never read
-    /// twice. See [`Self::unforwarded_before`] for when there must be no copy.
-    pub fn host_for(&self, id: &str) -> Option<&CoordinationId> {
-        let is_unsettled = self.began_at.is_none() && !self.forwarded.contains(id);
-        // Until the start lets the next one join, a copy could only overtake its earlier messages.
-        let claim = &self.tickets.of(Holder::Key)?.claim;
-        claim.host.as_ref().filter(|_| is_unsettled && claim.host == self.loans.host)
+    /// The host of this start, and the messages up to this one that the start has not forwarded.
+    /// The sender copies them there in order, or a later start could overtake them. The start
+    /// offers them to that run before any other, so a copy is never read twice.
+    pub fn copies_up_to(&self, id: &str) -> Option<(&CoordinationId, Vec<Arc<Message>>)> {
+        // A start without a recorded host forwards this message itself, before the next one joins.
+        let host = self.tickets.of(Holder::Key)?.claim.host.as_ref()?;
+        if self.began_at.is_some() || self.loans.host.as_ref() != Some(host) {
+            return None;
+        }
+        let last = self.undelivered().position(|it| it.id == id)?;
+        Some((host, self.undelivered().take(last + 1).cloned().collect()))
     }
 
-    /// The last message or cancellation before this one that the start has not forwarded. If the
-    /// host lacks it, a copy of this one would overtake it, so the sender leaves both to the start.
-    pub fn unforwarded_before(&self, id: &str) -> Option<&Text> {
-        self.undelivered().take_while(|it| it.id != id).last().map(|it| &it.id)
-    }
-
-    /// Whether the start was told to join several runs, and has forwarded this message to one. A
-    /// repeat must not go to the last one, which may not know its id. A cancellation must.
+    /// Whether the start has received notices to join several runs, and has forwarded this message
+    /// to one. A repeat must not go to the last one, which may not know its id. A cancellation
+    /// must go there.
     pub fn has_left_behind(&self, id: &str) -> bool {
         let mut hosts = self.inbox.iter().filter_map(|it| match &it.body {
             MessageBody::Notice { notice: Notice::Joined(run), .. } => Some(run),

@@ -277,7 +277,7 @@ impl Workflow {
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
     pub(crate) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
-        // The caller of a joining run waits for its end, so that no later message overtakes it.
+        // The caller of a joining run waits until its messages have reached the open run.
         let is_joining = self.may_join() && matches!(notice, Notice::Joined(_));
         if self.respond_by().is_some() && !is_joining {
             self.start = Start::Written;
@@ -352,7 +352,7 @@ impl Workflow {
         }
         self.slots.retry_at.take_if(|at| *at <= now);
         let is_blocked = self.slots.retry_at.is_some() || !self.slots.reports.is_empty();
-        if is_blocked || self.has_news() {
+        if is_blocked || self.has_news() || !self.prepare_host_report(effects) {
             return;
         }
         let tickets = self.history.tickets.unreported();

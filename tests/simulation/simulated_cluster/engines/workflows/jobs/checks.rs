@@ -20,7 +20,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
 use crate::model::workflow::history::{CallKind, Completion, Entry, Publication};
-use crate::model::workflow::queue::{Change, Holder, QueueEntry, Rate, Stage};
+use crate::model::workflow::queue::{Change, Holder, QueueEntry, Rate, Stage, TicketId};
 use crate::model::workflow::run::{MessageBody, RunState};
 use crate::model::workflow::schedule::Missed;
 use crate::participants::workflows::DrivenRun;
@@ -40,33 +40,43 @@ pub(super) fn rows(workflows: &Workflows) -> Vec<Arc<Coordination>> {
     rows
 }
 
-/// Describes a job that is open, a queue that has a ticket, or a schedule that is active.
-pub(super) fn unfinished(row: &Coordination) -> Option<String> {
-    let (mut tickets, mut is_open) = (BTreeMap::new(), false);
+/// The tickets of a queue.
+fn stages(row: &Coordination) -> BTreeMap<&TicketId, Stage> {
+    let mut tickets = BTreeMap::new();
     for entry in entries(row) {
-        if let Entry::Schedule(state) = entry {
-            is_open = state.is_running || state.definition.is_some();
-        } else if let Entry::Queue(entry) = entry
+        if let Entry::Queue(entry) = entry
             && let QueueEntry::Member(id, member) = &**entry
         {
-            tickets.insert(id, member.as_ref().map(|it| it.stage));
+            tickets.insert(id, member.as_ref().map_or(Stage::Released, |it| it.stage));
         }
     }
     // A queue remembers the latest run of each key as a released ticket.
-    tickets.retain(|_, stage| stage.is_some_and(|it| it != Stage::Released));
+    tickets.retain(|_, stage| *stage != Stage::Released);
+    tickets
+}
+
+/// Describes a job that is open, a queue that has a ticket, or a schedule that is active.
+pub(super) fn unfinished(row: &Coordination) -> Option<String> {
+    let (tickets, mut is_open) = (stages(row), false);
+    for entry in entries(row) {
+        if let Entry::Schedule(state) = entry {
+            is_open = state.is_running || state.definition.is_some();
+        }
+    }
     is_open |= !tickets.is_empty() || (!row.request.is_dispatcher() && row.ended_at().is_none());
     is_open
         .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))
 }
 
-/// The number of runs that are suspended with a slot of this queue, until a step gets its slot.
-fn sleepers_in(workflows: &Workflows, queue: &CoordinationId) -> usize {
-    let sleeps = |row: &&Arc<Coordination>| {
-        Kind::of(&row.request.id).has_queue()
-            && matches!(row.records.last(), Some((_, Record::Suspended { .. })))
-            && status(row).queue.as_deref() == Some("steps")
+/// The number of a queue's slots whose runs are suspended until one of their steps gets a slot.
+fn slots_of_sleepers(workflows: &Workflows, queue: &Coordination) -> usize {
+    let sleeps = |run: Arc<Coordination>| {
+        matches!(run.records.last(), Some((_, Record::Suspended { .. })))
+            && status(&run).queue.as_deref() == Some("steps")
     };
-    if *queue == queue_id("runs") { rows(workflows).iter().filter(sleeps).count() } else { 0 }
+    let held =
+        stages(queue).into_iter().filter(|it| matches!(it.1, Stage::Granted | Stage::Started));
+    held.filter(|((run, _), _)| workflows.row(run).is_some_and(sleeps)).count()
 }
 
 /// Checks that processes without the code have freed the slots and carried out the cancellations.
@@ -78,7 +88,8 @@ pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
         if row.request.is_dispatcher() {
             let (waiting, running) =
                 status(row).load.as_ref().map_or((0, 0), |load| (load.waiting, load.running));
-            let unclaimed = if waiting == 0 { sleepers_in(workflows, id) } else { 0 };
+            let may_keep = waiting == 0 && *id == queue_id("runs");
+            let unclaimed = if may_keep { slots_of_sleepers(workflows, row) } else { 0 };
             ensure(
                 running <= unclaimed || id.as_str().contains(KEYS_PREFIX),
                 &format!("{id} has a slot in use"),
