@@ -152,17 +152,30 @@ impl Workflows {
         let ids: Vec<_> = self.state().runs.keys().cloned().collect();
         for id in ids {
             let verdict = match self.row(&id) {
+                Some(row) if row.request.is_withdrawn() => self.check_withdrawn(&id),
                 Some(row) => self.check_finished(&row),
-                None => self.with_run(&id, |run| {
-                    let is_accepted = run.messages.values().any(|it| *it == Sending::Accepted);
-                    let has_trace = run.is_acknowledged || is_accepted || !run.calls.is_empty();
-                    ensure(!has_trace, "a run that has started is lost")
-                }),
+                None => ensure(!self.has_trace(&id), "a run that has started is lost"),
             };
             if let Err(invariant) = verdict {
                 self.network.fail(format!("{invariant}: {id}"));
             }
         }
+    }
+
+    /// Checks a start that was aborted before its begin was recorded.
+    fn check_withdrawn(&self, id: &CoordinationId) -> Verdict {
+        self.network.count("withdrawn starts");
+        let end = Facts::of(&self.cluster.leader(), id).unwrap().end;
+        ensure(end == Some(TransactionState::Aborted), "a withdrawn start is not aborted")?;
+        ensure(!self.has_trace(id), "a withdrawn start has had an effect")
+    }
+
+    /// Whether a client or a store has seen that the run exists.
+    fn has_trace(&self, id: &CoordinationId) -> bool {
+        self.with_run(id, |run| {
+            let is_accepted = run.messages.values().any(|it| *it == Sending::Accepted);
+            run.is_acknowledged || is_accepted || !run.calls.is_empty()
+        })
     }
 
     fn check_finished(&self, row: &Coordination) -> Verdict {

@@ -100,7 +100,9 @@ impl Workflows {
     pub(super) fn rerun(&self, world: &World, row: &Coordination) {
         let original = &row.request.id;
         let id = CoordinationId::new(&format!("{original}+")).unwrap();
-        let is_due = self.state().reruns && !self.state().runs.contains_key(&id);
+        // A start that was aborted before its begin is not a run, and `rerun` does not find it.
+        let is_run = !row.request.is_withdrawn();
+        let is_due = is_run && self.state().reruns && !self.state().runs.contains_key(&id);
         // A power failure must not undo the end of the original.
         let is_durable = !self.cluster.leader().disk.is_unsynced(original, "end");
         if !is_due || !is_durable || row.request.parent().is_some() || !self.network.chance(10) {

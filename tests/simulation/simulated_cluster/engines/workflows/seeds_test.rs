@@ -53,6 +53,13 @@ pub(super) fn check_flaws(flaws: &[(Flaw, &str)], run: fn(u64, Option<Flaw>, boo
 }
 
 #[test]
+fn a_start_that_is_aborted_before_its_begin_has_no_effect() {
+    let report = run(558_897_785, None, false);
+    assert_eq!(report.failure, None);
+    assert!(report.counts.contains_key("withdrawn starts"), "choose another seed");
+}
+
+#[test]
 fn every_run_is_completed_or_compensated() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));

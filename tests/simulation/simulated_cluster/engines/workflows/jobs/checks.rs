@@ -90,6 +90,9 @@ pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
                 status(row).load.as_ref().map_or((0, 0), |load| (load.waiting, load.running));
             let may_keep = waiting == 0 && *id == queue_id("runs");
             let unclaimed = if may_keep { slots_of_sleepers(workflows, row) } else { 0 };
+            if unclaimed > 0 {
+                workflows.network.count("slots of sleepers");
+            }
             ensure(
                 running <= unclaimed || id.as_str().contains(KEYS_PREFIX),
                 &format!("{id} has a slot in use"),

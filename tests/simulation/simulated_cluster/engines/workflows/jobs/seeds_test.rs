@@ -70,8 +70,9 @@ fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
 
 #[test]
 fn runs_whose_steps_are_queued_finish_after_a_time_without_workers() {
-    const SEED: u64 = 3_233_536;
-    check(SEED..SEED + 1, &["times without workers"], |seed, is_traced| run(seed, None, is_traced));
+    let report = run(3_233_536, None, false);
+    assert_eq!(report.failure, None);
+    assert!(report.counts.contains_key("slots of sleepers"), "choose another seed");
 }
 
 mod long {
