@@ -242,9 +242,10 @@ impl Core {
     }
 
     /// Lets a caller wait for another process's coordination.
-    pub(crate) fn post_follow(&self, id: CoordinationId, Follower { waiter, until }: Follower) {
+    pub(crate) fn post_follow(&self, id: CoordinationId, follower: Follower) {
+        let Follower { waiter, until, submitted } = follower;
         self.post_request(waiter, move |state, _, waiter| {
-            state.followers.add(&id, vec![Follower { waiter, until }]);
+            state.followers.add(&id, vec![Follower { waiter, until, submitted }]);
         });
     }
 

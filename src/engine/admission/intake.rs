@@ -262,8 +262,8 @@ impl EngineState {
             }
             return entry.waiters.push(waiter);
         }
-        let until = Some(core.clock.now() + request.timeout + core.ports.options.confirm_wait);
-        entry.repeat_waiters.push(Follower { waiter, until });
+        let (submitted, grace) = ((&request, core.clock.now()), core.ports.options.confirm_wait);
+        entry.repeat_waiters.push(Follower::of_caller(waiter, submitted, grace));
         entry.respond_to_repeats(core);
         let deadline = entry.deadline();
         self.table.set_timer(key, deadline);

@@ -336,7 +336,7 @@ impl EngineState {
                 .map(|mut all| all.pop())
             {
                 Ok(Some(stored)) if is_settled(&stored) => waiter.send(Ok(found_result(&stored))),
-                Ok(Some(_)) => core.post_follow(id, Follower { waiter, until: None }),
+                Ok(Some(_)) => core.post_follow(id, Follower::of_end(waiter)),
                 Ok(None) => waiter.send(Err(EngineError::NotFound { id: id.to_string() })),
                 Err(error) => waiter.send(Err(error.into())),
             },

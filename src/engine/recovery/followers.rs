@@ -6,12 +6,13 @@
 //! kept for it are released.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::journal::{JournalError, StoredCoordination, Unsettled};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, RequesterId};
-use crate::model::outcome::{CoordinationResult, OutcomeKind};
+use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::workflow::sleep::READY;
@@ -21,7 +22,7 @@ use crate::engine::core::Core;
 use crate::engine::error::EngineError;
 use crate::engine::locks::locking::release_grants;
 use crate::engine::operator::queries::{found_result, is_settled};
-use crate::engine::table::Entry;
+use crate::engine::table::{Entry, unconfirmed_outcome};
 
 /// Suspended runs are polled only once per this many maintenance ticks.
 const SLEEPERS_EVERY: u32 = 20;
@@ -41,21 +42,39 @@ pub(crate) struct Follower {
     pub(crate) waiter: Waiter,
     /// When the response is due, or `None` for `wait_for`, whose caller has its own timeout.
     pub(crate) until: Option<Timestamp>,
+    /// The caller's request and when it began, unless the caller is in `wait_for`.
+    pub(crate) submitted: Option<(Arc<CoordinationRequest>, Timestamp)>,
 }
 
 /// The extra time that the caller of a repeated request waits. The owning process responds to its
 /// own caller at the timeout, and the outcome reaches the journal shortly afterwards.
 const GRACE: Duration = Duration::from_secs(1);
+/// How much longer that caller waits for a journal that does not respond.
+const READ_WAIT: Duration = Duration::from_secs(1);
 
 impl Follower {
+    /// The follower for a caller of `wait_for`.
+    pub(crate) fn of_end(waiter: Waiter) -> Self {
+        Self { waiter, until: None, submitted: None }
+    }
+
+    /// The follower for a caller whose response is due `grace` after the timeout of its request.
+    pub(crate) fn of_caller(
+        waiter: Waiter,
+        (request, began_at): (&Arc<CoordinationRequest>, Timestamp),
+        grace: Duration,
+    ) -> Self {
+        let until = Some(began_at + request.timeout + grace);
+        Self { waiter, until, submitted: Some((Arc::clone(request), began_at)) }
+    }
+
     /// The followers for the callers of a request that started at `began_at`.
     pub(crate) fn of_request(
         waiters: Vec<Waiter>,
-        request: &CoordinationRequest,
+        request: &Arc<CoordinationRequest>,
         began_at: Timestamp,
     ) -> impl Iterator<Item = Self> {
-        let until = Some(began_at + request.timeout + GRACE);
-        waiters.into_iter().map(move |waiter| Self { waiter, until })
+        waiters.into_iter().map(move |waiter| Self::of_caller(waiter, (request, began_at), GRACE))
     }
 
     /// Responds to the callers of a request that never began. Only one of them reports the result.
@@ -76,8 +95,7 @@ impl Follower {
     /// Takes all callers that are waiting for an entry that another process now drives.
     pub(crate) fn of_entry(entry: &mut Entry) -> Vec<Self> {
         let until_end = std::mem::take(&mut entry.end_waiters);
-        let until_end = until_end.into_iter().map(|waiter| Self { waiter, until: None });
-        let mut followers: Vec<Self> = until_end.collect();
+        let mut followers: Vec<Self> = until_end.into_iter().map(Self::of_end).collect();
         followers.append(&mut entry.repeat_waiters);
         let waiters = entry.take_waiters();
         let (request, began_at) = (entry.machine.request(), entry.machine.began_at());
@@ -176,6 +194,9 @@ impl Followers {
 
     /// Polls the journal on a maintenance tick.
     pub(crate) fn query(&mut self, core: &Core) {
+        for followed in self.by_id.values_mut().filter(|it| it.is_queried) {
+            followed.respond_to_overdue(core);
+        }
         self.ticks = self.ticks.wrapping_add(1);
         let queries_sleepers = self.ticks.is_multiple_of(SLEEPERS_EVERY);
         let due = self.by_id.iter().filter(|(_, it)| queries_sleepers || !it.is_asleep);
@@ -236,6 +257,9 @@ impl Followers {
         for id in ids {
             if let Some(followed) = self.by_id.get_mut(id) {
                 followed.is_queried = false;
+                if found.is_none() {
+                    followed.respond_to_overdue(core);
+                }
             }
             if let Some(found) = &found {
                 self.answered(core, id, found.get(id));
@@ -292,6 +316,19 @@ impl Followed {
         let is_over = |caller: &mut Follower| caller.until.is_some_and(|until| until <= now);
         for caller in self.callers.extract_if(.., is_over) {
             caller.waiter.send(Ok(unfinished_result(stored)));
+        }
+    }
+
+    /// Responds to callers that have timed out, although the journal has not told the state.
+    fn respond_to_overdue(&mut self, core: &Core) {
+        let now = core.clock.now();
+        let is_overdue = |it: &mut Follower| it.until.is_some_and(|at| at + READ_WAIT <= now);
+        for Follower { waiter, submitted, .. } in self.callers.extract_if(.., is_overdue) {
+            let Some((request, began_at)) = submitted else { continue };
+            let message = "in doubt: another process is running this coordination, and the journal \
+                 has not reported its state; call wait_for() to wait for the outcome";
+            let outcome = Outcome { message: Some(message.to_owned()), ..unconfirmed_outcome() };
+            waiter.send(Ok(core.result_of(&request, outcome, began_at)));
         }
     }
 }

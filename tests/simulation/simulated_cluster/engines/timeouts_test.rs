@@ -1,6 +1,6 @@
 //! What a caller is told when the journal confirms a record later than the caller's timeout.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::base::reply::Reply;
@@ -112,4 +112,24 @@ fn an_unconfirmed_begin_is_in_doubt_at_the_timeout_and_aborts_later() {
         world.stall(0, false);
         assert_eq!(world.kind_of(&end), OutcomeKind::Aborted);
     });
+}
+
+#[test]
+fn a_repeated_request_is_in_doubt_after_its_timeout_if_the_journal_cannot_be_read() {
+    for do_reads_fail in [false, true] {
+        script(2, move |world| {
+            let work = Work { timeout_seconds: 1.0, ..impatient() };
+            world.stall_decision(&work);
+            let repeated = world.submit(1, &work);
+            world.run_for(MOMENT);
+            let node = Arc::clone(&world.process(1).node);
+            let fault = if do_reads_fail { &node.is_cut_off } else { &node.holds_reads };
+            fault.set(true);
+            world.run_for(Duration::from_secs(4));
+            assert!(repeated.get().is_some(), "it waits for the journal");
+            world.assert_unconfirmed(&repeated);
+            fault.set(false);
+            world.stall(0, false);
+        });
+    }
 }
