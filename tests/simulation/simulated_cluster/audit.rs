@@ -135,7 +135,7 @@ impl Audit {
         for (proposal, answered) in entry.proposals.iter().zip(&applied.answered) {
             let answers = answered.answers.iter().flatten();
             for (command, answer) in proposal.commands.iter().zip(answers) {
-                let Command::Append { id, record, .. } = command else { continue };
+                let Command::Append { id, record, epoch, .. } = command else { continue };
                 let is_kept =
                     matches!(answer, Answer::Recorded) && !matches!(record, Record::Begin { .. });
                 let owner = applied.replica.coordination(id).map(|it| it.owner.clone());
@@ -143,7 +143,15 @@ impl Audit {
                 let is_unowned = applied.replica.coordination(id).is_some_and(|it| {
                     it.request.is_withdrawn() && it.owner == InstanceId::nobody()
                 });
-                if is_kept && !is_unowned && owner.as_ref() != Some(&proposal.instance) {
+                // Any process may record a requested abort, with the epoch of the current owner.
+                let is_abort =
+                    matches!(
+                        record,
+                        Record::Decision { decision: Decision::Abort, reason: Some(reason), .. }
+                            if reason.code == "transaction.aborted.requested"
+                    ) && applied.replica.coordination(id).is_some_and(|it| it.epoch == *epoch);
+                if is_kept && !is_unowned && !is_abort && owner.as_ref() != Some(&proposal.instance)
+                {
                     let (proposer, kind) = (&proposal.instance, record.kind());
                     self.monitor.fail(format!(
                         "a deposed owner wrote: {proposer} the {kind} of {id}, which is {owner:?}'s"
