@@ -295,6 +295,7 @@ impl Workflow {
         self.idle_until = Some(now + idle_time.max(self.settings.suspension_min));
         if let Function::Waiting { wait, .. } = &self.function
             && wait.is_costly
+            && !self.is_catching_up()
         {
             self.evict(Rule::Evict, Function::Evicted(wait.clone()), effects);
         }

@@ -60,6 +60,13 @@ fn a_start_that_is_aborted_before_its_begin_has_no_effect() {
 }
 
 #[test]
+fn a_rerun_that_holds_calls_back_continues_after_a_delayed_compensation() {
+    for seed in [78_550_286, 700_836_925, 239_177_059, 180_344_770] {
+        assert_eq!(run(seed, None, false).failure, None, "SEED={seed}");
+    }
+}
+
+#[test]
 fn every_run_is_completed_or_compensated() {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));

@@ -44,6 +44,12 @@ impl Workflow {
         self.heir.as_ref().filter(|_| self.history.generation.is_none())
     }
 
+    /// Whether this is a rerun that may be holding calls back. Only its function has those, and
+    /// nothing would replay it when the last open call, such as a compensation, ends.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.heir().is_some() && !self.execution.rerun.has_caught_up
+    }
+
     /// Binds a new rerun to the original's stores, and copies its earlier generations' streams.
     pub(crate) fn begin_rerun(&mut self) {
         let Some(heir) = self.heir().cloned() else { return };
