@@ -77,6 +77,12 @@ impl EngineState {
             });
             match item {
                 Outgoing::Message(to, message) => {
+                    let reply = match message.body {
+                        MessageBody::Value { .. } if to != *DROPPED_ID => {
+                            core.checking_rejection(to.clone(), message.id.clone(), reply)
+                        }
+                        _ => reply,
+                    };
                     let append = append_of(to, core.clock.now(), message);
                     let append = Append { durability: Durability::Accepted, ..append };
                     let reply = core.redirected(&append, reply);
@@ -96,22 +102,13 @@ impl EngineState {
         to: CoordinationId,
         message: Arc<RunMessage>,
     ) {
-        let id = message.id.clone();
-        let append = append_of(to.clone(), core.clock.now(), message);
-        let respond =
-            move |core: &Core, sent| core.post_input(key, Input::Run(RunInput::Forwarded(sent)));
-        let check = move |core: &Arc<Core>, log: Result<Option<RunLog>, JournalError>| match log {
-            Ok(Some(log)) if History::of(&log).has_kept(&id) => respond(core, Sent::Recorded),
-            Ok(_) => respond(core, Sent::Closed),
-            Err(_) => respond(core, Sent::Failed),
-        };
+        let (id, append) = (message.id.clone(), append_of(to.clone(), core.clock.now(), message));
         let reply = core.reply(move |core, sent: Result<bool, EngineError>| {
-            match (sent, core.runs_port()) {
-                (Ok(true), _) => respond(core, Sent::Recorded),
-                (Ok(false), Ok(runs)) => runs.read_run(to, RunQuery::ALL, core.reply(check)),
-                _ => respond(core, Sent::Failed),
-            }
+            let sent =
+                sent.map_or(Sent::Failed, |it| if it { Sent::Recorded } else { Sent::Closed });
+            core.post_input(key, Input::Run(RunInput::Forwarded(sent)));
         });
+        let reply = core.checking_rejection(to, id, reply);
         self.send(core, Append { durability: Durability::Accepted, ..append }, reply);
     }
 
@@ -161,6 +158,31 @@ impl Core {
             Ok(runs) => runs.read_run(from, RunQuery::ALL, self.reply(check)),
             Err(_) => respond(self, Recall::Failed),
         }
+    }
+
+    /// Wraps the reply for a message that a run passes on. An earlier attempt may have been
+    /// recorded, so a rejection counts only if neither `to` nor a run that it joined has kept it.
+    fn checking_rejection(&self, to: CoordinationId, id: Text, reply: SendReply) -> SendReply {
+        self.reply(move |core, sent: Result<bool, EngineError>| match sent {
+            Ok(false) => core.find_kept(to, id, reply),
+            sent => reply.send(sent),
+        })
+    }
+
+    fn find_kept(&self, run: CoordinationId, id: Text, reply: SendReply) {
+        let runs = match self.runs_port() {
+            Ok(runs) => runs,
+            Err(error) => return reply.send(Err(error)),
+        };
+        let check = move |core: &Arc<Self>, log: Result<Option<RunLog>, JournalError>| match log {
+            Ok(Some(log)) if History::of(&log).has_kept(&id) => reply.send(Ok(true)),
+            Ok(log) => match log.and_then(|it| it.summary.status.joined.clone()) {
+                Some(joined) => core.find_kept(joined, id, reply),
+                None => reply.send(Ok(false)),
+            },
+            Err(error) => reply.send(Err(error.into())),
+        };
+        runs.read_run(run, RunQuery::ALL, self.reply(check));
     }
 
     /// Starts a run or a dispatcher, unless it exists. Responds with whether it is open.

@@ -11,7 +11,7 @@ from unanimity._workflows.declarations.transaction_operations import Inbox
 from unanimity.testing import memory_service, skip_time
 from user_code.workflow_log import empty_log as empty_log
 from user_code.workflow_log import log, note, reserve
-from waiting import until
+from waiting import PATIENCE, until
 from workflow_journals import next_due, on_one_journal
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
@@ -205,6 +205,40 @@ async def test_a_remote_start_has_the_time_of_its_transactions_decision(monkeypa
         with pytest.raises(durable.WorkflowCancelled):
             await service.get_workflow("1").result()
     assert log == ["decided", 2]
+
+
+@durable.workflow(key="user", debounce_seconds=0.01)
+async def reply(user, turn):
+    await note(turn)
+
+
+@pytest.mark.parametrize("on_journal", ["file", "postgres"], indirect=True)
+async def test_a_message_is_listed_if_the_newer_run_has_finished(on_journal, monkeypatch):
+    apply, may_apply = Inbox.commit_transaction, asyncio.Event()
+
+    async def late(self, id):
+        await note("decided")
+        await may_apply.wait()
+        return await apply(self, id)
+
+    async def start_first():
+        async with sender.transaction() as tx:
+            tx.start_workflow(durable.remote("reply"), "ann", 1, id="1")
+
+    monkeypatch.setattr(Inbox, "commit_transaction", late)
+    async with on_journal(workflows=[]) as sender:
+        first = asyncio.create_task(start_first())
+        await until(lambda: log)
+        async with on_journal(workflows=[reply]) as worker:
+            await (await worker.start_workflow(reply, "ann", 2)).result()
+        may_apply.set()
+        await first
+        assert await sender.send("1", "says", "hello")
+    async with on_journal(workflows=[reply]) as worker:
+        await worker.wait_for("1", PATIENCE)
+        (dropped,) = [it for it in await worker.stuck() if it.kind == "dropped"]
+    assert log == ["decided", 2]
+    assert "'says'" in str(dropped)
 
 
 async def test_a_rerun_keeps_a_start_time_that_has_not_come():

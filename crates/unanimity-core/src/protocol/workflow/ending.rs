@@ -213,7 +213,8 @@ impl Workflow {
 
     fn unread_warning(&self) -> Option<String> {
         let id = &self.assignment.request.id;
-        let unread = self.status.unread.iter().filter(|(topic, _)| topic != RESUMPTION_TOPIC);
+        let unread = self.status.unread.iter().chain(&self.slots.rejected);
+        let unread = unread.filter(|(topic, _)| topic != RESUMPTION_TOPIC);
         let counts: Vec<_> = unread.map(|(topic, count)| format!("'{topic}' ({count})")).collect();
         (!counts.is_empty()).then(|| {
             shortened(format!("the run {id} finished with unread messages: {}", counts.join(", ")))
@@ -225,8 +226,31 @@ impl Workflow {
             self.apply(Lifecycle::ReportFailed);
             self.slots.retry_at = Some(now + PAUSE);
         } else if self.phase == Phase::Reporting {
-            self.end(now, effects);
+            if self.note_rejected(now, results) {
+                effects.early.push(Effect::Run(RunEffect::Send(self.last_messages(now))));
+            } else {
+                self.end(now, effects);
+            }
         }
+    }
+
+    /// Counts the forwarded messages that came too late for the run that this one has joined.
+    /// Returns whether they must still be listed as dropped.
+    fn note_rejected(&mut self, now: Timestamp, results: &[Sent]) -> bool {
+        if !self.slots.rejected.is_empty() || !results.contains(&Sent::Closed) {
+            return false;
+        }
+        let mut counts = BTreeMap::<Text, u64>::new();
+        for (outgoing, result) in self.last_messages(now).iter().zip(results) {
+            if let (Outgoing::Message(to, message), Sent::Closed) = (outgoing, result)
+                && let MessageBody::Value { topic, .. } = &message.body
+                && self.status.joined.as_ref() == Some(to)
+            {
+                *counts.entry(topic.clone()).or_default() += 1;
+            }
+        }
+        self.slots.rejected = counts.into_iter().collect();
+        !self.slots.rejected.is_empty()
     }
 
     fn end(&mut self, now: Timestamp, effects: &mut Effects) {

@@ -45,6 +45,8 @@ pub(crate) struct Slots {
     /// yet, because the run could not use it.
     held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
     pub(crate) joining: Joining,
+    /// For each topic, how many messages of this sealed run came too late for the run it joined.
+    pub(crate) rejected: Vec<(Text, u64)>,
     /// The loans of the outstanding receipts.
     receipts: VecDeque<Loan>,
     /// The outstanding reports and receipts.

@@ -8,7 +8,7 @@ use super::super::super::checks::{Verdict, ensure};
 use super::super::super::log::EPOCH;
 use super::super::super::network::Network;
 use super::super::Workflows;
-use super::super::checks::{CLOCK_ERROR, entries, history, is_sealed, returned, status};
+use super::super::checks::{CLOCK_ERROR, entries, history, is_sealed, messages, returned, status};
 use super::function::{OPERATIONS, PROGRESS, QUEUED_STEP};
 use super::worker::TOKENS;
 use super::{Attempt, INTERVAL, Jobs, Kind, MESSAGES, key_of};
@@ -18,7 +18,7 @@ use crate::model::notes::WORKFLOW_KEY;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::model::workflow::dispatcher::{KEYS_PREFIX, queue_id};
+use crate::model::workflow::dispatcher::{DROPPED, KEYS_PREFIX, queue_id};
 use crate::model::workflow::history::{CallKind, Completion, Entry, Publication};
 use crate::model::workflow::queue::{Change, Holder, QueueEntry, Rate, Stage, TicketId};
 use crate::model::workflow::run::{MessageBody, RunState};
@@ -121,19 +121,29 @@ fn bodies(row: &Coordination) -> impl Iterator<Item = &MessageBody> {
 }
 
 /// Checks that the message for a debounced run has reached the last run that it has joined, once.
+/// If that run had finished, one of the others must have listed the message as dropped.
 fn check_forwarding(workflows: &Workflows, id: &CoordinationId) -> Verdict {
+    let dropped = workflows.row(&queue_id(DROPPED));
+    let is_listed = |run: &CoordinationId| {
+        let item = format!("{run}//unread");
+        dropped.iter().flat_map(|it| messages(it)).any(|it| it.id == item.as_str())
+    };
     let mut row = workflows.row(id).ok_or("a run with a message is lost")?;
+    let mut is_dropped = false;
     while let Some(later) = status(&row).joined.clone() {
         workflows.network.count("forwarded messages");
+        is_dropped |= is_listed(&row.request.id);
         row = workflows.row(&later).ok_or("a joined run is lost")?;
     }
     let sent = Value::from(id.as_str());
     let is_it =
         |it: &&MessageBody| matches!(it, MessageBody::Value { value, .. } if *value == sent);
-    // A replaced run may have finished before the message was forwarded.
     let count = history(&row).messages().map(|(it, _)| &it.body).filter(is_it).count();
-    let is_late = count == 0 && returned(&row).is_none();
-    ensure(count == 1 || is_late, &format!("the message for {id} has arrived {count} times"))
+    if count == 0 {
+        workflows.network.count("late messages");
+        return ensure(is_dropped, &format!("the message for {id} is lost"));
+    }
+    ensure(count == 1, &format!("the message for {id} has arrived {count} times"))
 }
 
 /// Checks a limit, and counts how often it is reached.

@@ -75,6 +75,15 @@ fn runs_whose_steps_are_queued_finish_after_a_time_without_workers() {
     assert!(report.counts.contains_key("slots of sleepers"), "choose another seed");
 }
 
+#[test]
+fn a_message_that_is_too_late_for_the_run_that_it_joins_is_listed() {
+    for seed in [429_454_606, 429_454_705] {
+        let report = run(seed, None, false);
+        assert_eq!(report.failure, None);
+        assert!(report.counts.contains_key("late messages"), "choose another seed than {seed}");
+    }
+}
+
 mod long {
     use super::super::super::seeds_test::check_flaws;
     use super::*;
