@@ -110,7 +110,8 @@ struct Followed {
     callers: Vec<Follower>,
     /// The locks that this process held for the coordination. The new owner may not hold them yet.
     kept_locks: Vec<Grant>,
-    is_queried: bool,
+    /// When the query in flight began.
+    queried_at: Option<Timestamp>,
     /// Whether the last poll found a suspended run.
     is_asleep: bool,
     /// The epoch of the row that was last read.
@@ -160,7 +161,10 @@ impl Followers {
         let Some(followed) = self.by_id.get_mut(id) else { return Vec::new() };
         let callers = followed.callers.extract_if(.., |caller| caller.until.is_none());
         let waiters = callers.map(|caller| caller.waiter).collect();
-        if followed.callers.is_empty() && followed.kept_locks.is_empty() && !followed.is_queried {
+        if followed.callers.is_empty()
+            && followed.kept_locks.is_empty()
+            && followed.queried_at.is_none()
+        {
             self.by_id.remove(id);
         }
         waiters
@@ -185,7 +189,8 @@ impl Followers {
         let ids = std::mem::take(&mut self.notified);
         let followed = u32::try_from(self.by_id.len()).unwrap_or(u32::MAX);
         let previous = std::mem::replace(&mut self.last_notified, ids.first().cloned());
-        let in_flight = previous.filter(|id| self.by_id.get(id).is_some_and(|it| it.is_queried));
+        let in_flight =
+            previous.filter(|id| self.by_id.get(id).is_some_and(|it| it.queried_at.is_some()));
         let is_concurrent = ids.iter().chain(&in_flight).any(|id| Some(id) != ids.first());
         self.poll_at = (is_concurrent && followed >= DELAYED_FROM)
             .then(|| core.clock.now() + POLL_DELAY_MAX.min(POLL_DELAY_EACH * followed));
@@ -194,7 +199,9 @@ impl Followers {
 
     /// Polls the journal on a maintenance tick.
     pub(crate) fn query(&mut self, core: &Core) {
-        for followed in self.by_id.values_mut().filter(|it| it.is_queried) {
+        let now = core.clock.now();
+        let is_slow = |it: &&mut Followed| it.queried_at.is_some_and(|at| at + READ_WAIT <= now);
+        for followed in self.by_id.values_mut().filter(is_slow) {
             followed.respond_to_overdue(core);
         }
         self.ticks = self.ticks.wrapping_add(1);
@@ -206,8 +213,9 @@ impl Followers {
 
     fn poll(&mut self, core: &Core, mut due: Vec<CoordinationId>) {
         due.retain(|id| {
-            let Some(it) = self.by_id.get_mut(id).filter(|it| !it.is_queried) else { return false };
-            (it.is_queried, it.is_notified) = (true, false);
+            let idle = self.by_id.get_mut(id).filter(|it| it.queried_at.is_none());
+            let Some(it) = idle else { return false };
+            (it.queried_at, it.is_notified) = (Some(core.clock.now()), false);
             true
         });
         // The order of a hash map would make a simulation irreproducible.
@@ -256,7 +264,7 @@ impl Followers {
             found.map(|all| all.into_iter().map(|it| (it.request.id.clone(), it)).collect());
         for id in ids {
             if let Some(followed) = self.by_id.get_mut(id) {
-                followed.is_queried = false;
+                followed.queried_at = None;
                 if found.is_none() {
                     followed.respond_to_overdue(core);
                 }

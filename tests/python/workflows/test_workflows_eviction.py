@@ -14,7 +14,7 @@ import pytest
 from unanimity import CoordinationService, TransactionFailed, durable, sync
 from unanimity._workflows.replay import event_loop
 from unanimity._workflows.worker.service_workflows import SETTINGS
-from waiting import until
+from waiting import PATIENCE, until
 
 done: list[str] = []
 
@@ -194,3 +194,38 @@ def test_the_cleanup_of_a_task_that_outlives_the_function_survives_a_restart(
     for is_last in (False, True):
         asyncio.run(asyncio.wait_for(live(is_last), 60))
     assert done == ["work", "first", "release", "release", "last"]
+
+
+def test_a_rerun_continues_after_a_compensation_that_was_retried(tmp_path):
+    def release():
+        done.append("release")
+        if done.count("release") == 1:
+            raise durable.RetryAfter(0.3)
+
+    @sync.durable.step(compensation=release)
+    def reserve():
+        pass
+
+    @sync.durable.step(max_retries=0)
+    def check():
+        if "checked" not in done:
+            done.append("checked")
+            raise ValueError("an outage")
+
+    @sync.durable.workflow
+    def order():
+        check()
+        with suppress(KeyError), sync.durable.saga():
+            reserve()
+            raise KeyError
+        free_plainly("seat")
+        return "done"
+
+    with sync.CoordinationService(
+        {}, journal=tmp_path / "journal.db", workflows=[order]
+    ) as service:
+        run = service.start_workflow(order)
+        with pytest.raises(ValueError, match="an outage"):
+            run.result(PATIENCE)
+        assert run.rerun().result(PATIENCE) == "done"
+    assert done == ["checked", "release", "release", "seat"]

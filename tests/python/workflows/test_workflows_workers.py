@@ -259,7 +259,7 @@ async def test_a_run_whose_step_is_queued_gives_up_its_slot_after_its_last_worke
     await until_suspended(old, "begun")
     await old.close(0)
     new = await process(kept)
-    assert await (await new.start_workflow(kept)).result() == "done"
+    assert await (await new.start_workflow(kept)).result(PATIENCE) == "done"
     await new.get_queue("steps").resume()
     assert await (await process(removed)).get_workflow("begun").result() == "embedded"
 

@@ -228,7 +228,8 @@ def _dropped(reader: Reader, most: int) -> Iterator[Stuck]:
         dismiss = command("resolve", id, "commit", reason="why")
         return (
             "do the work in another way if it is still needed (a rerun receives the unread "
-            f"messages of its original), then dismiss this: `{dismiss}`"
+            "messages of its original, unless that has joined another run), then dismiss this: "
+            f"`{dismiss}`"
         )
 
     try:

@@ -213,12 +213,16 @@ impl Workflow {
 
     fn unread_warning(&self) -> Option<String> {
         let id = &self.assignment.request.id;
-        let unread = self.status.unread.iter().chain(&self.slots.rejected);
-        let unread = unread.filter(|(topic, _)| topic != RESUMPTION_TOPIC);
+        let (unread, problem) = match &self.status.joined {
+            Some(run) => {
+                (&self.slots.rejected, format!("joined {run} too late to pass on messages"))
+            }
+            None => (&self.status.unread, "finished with unread messages".to_owned()),
+        };
+        let unread = unread.iter().filter(|(topic, _)| topic != RESUMPTION_TOPIC);
         let counts: Vec<_> = unread.map(|(topic, count)| format!("'{topic}' ({count})")).collect();
-        (!counts.is_empty()).then(|| {
-            shortened(format!("the run {id} finished with unread messages: {}", counts.join(", ")))
-        })
+        (!counts.is_empty())
+            .then(|| shortened(format!("the run {id} {problem}: {}", counts.join(", "))))
     }
 
     pub(crate) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
@@ -319,7 +323,7 @@ impl Workflow {
         self.idle_until = Some(now + idle_time.max(self.settings.suspension_min));
         if let Function::Waiting { wait, .. } = &self.function
             && wait.is_costly
-            && !self.is_catching_up()
+            && !self.may_hold_calls()
         {
             self.evict(Rule::Evict, Function::Evicted(wait.clone()), effects);
         }

@@ -40,8 +40,9 @@ pub mod lifecycle {
             "record SEALED; notify the parent, the queues and the schedule, if any";
         ReportFailed: [Reporting] "Sent", "a message was not recorded" => same,
             "send all again after a pause";
-        End: [Reporting] "any", "the messages are recorded, or precede the end in a chain" => Ended,
-            "record END (forced); publish; finish";
+        End: [Reporting] "any",
+            "the messages are recorded or listed as dropped, or precede the end in a chain"
+            => Ended, "record END (forced); publish; finish";
         Outdated: [Active, Reporting, Leaving, Ended] "Outdated", "a message came first" => Active,
             "read the inbox";
     }
@@ -88,7 +89,8 @@ pub mod function {
             "record its commands (forced); start its calls, after a replay once it has caught up";
         Interrupted: [Replaying, Running] "Replied", "the worker has dropped it" => Absent,
             "evict it; replay it after a pause";
-        Evict: [Waiting] "TimeReached", "it is costly, and the run cannot be suspended" => Evicted,
+        Evict: [Waiting] "TimeReached",
+            "it is costly, no call may be held back, and the run cannot be suspended" => Evicted,
             "evict it";
         Park: [Absent, Replaying, Running, Waiting, Evicted, Parked, Continuing, Finished] "any",
             "a bug, a mismatch, repeated crashes or a full history" => Parked,

@@ -44,10 +44,11 @@ impl Workflow {
         self.heir.as_ref().filter(|_| self.history.generation.is_none())
     }
 
-    /// Whether this is a rerun that may be holding calls back. Only its function has those, and
-    /// nothing would replay it when the last open call, such as a compensation, ends.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.heir().is_some() && !self.execution.rerun.has_caught_up
+    /// Whether this is a rerun that holds calls back, or may yet. It releases them only while its
+    /// function is in memory, and the end of a compensation does not cause a replay.
+    pub(crate) fn may_hold_calls(&self) -> bool {
+        let execution = &self.execution;
+        self.heir().is_some() && !(execution.rerun.has_caught_up && execution.new_calls.is_empty())
     }
 
     /// Binds a new rerun to the original's stores, and copies its earlier generations' streams.

@@ -120,30 +120,44 @@ fn bodies(row: &Coordination) -> impl Iterator<Item = &MessageBody> {
     })
 }
 
-/// Checks that the message for a debounced run has reached the last run that it has joined, once.
-/// If that run had finished, one of the others must have listed the message as dropped.
+/// Checks that the message for a debounced run is recorded there, or in a run that it has joined.
 fn check_forwarding(workflows: &Workflows, id: &CoordinationId) -> Verdict {
-    let dropped = workflows.row(&queue_id(DROPPED));
-    let is_listed = |run: &CoordinationId| {
-        let item = format!("{run}//unread");
-        dropped.iter().flat_map(|it| messages(it)).any(|it| it.id == item.as_str())
-    };
-    let mut row = workflows.row(id).ok_or("a run with a message is lost")?;
-    let mut is_dropped = false;
-    while let Some(later) = status(&row).joined.clone() {
-        workflows.network.count("forwarded messages");
-        is_dropped |= is_listed(&row.request.id);
-        row = workflows.row(&later).ok_or("a joined run is lost")?;
+    let row = workflows.row(id).ok_or("a run with a message is lost")?;
+    let mut all = joined_runs(workflows, &row)?;
+    all.push(row);
+    let is_recorded = all.iter().any(|it| history(it).has_message(id.as_str()));
+    ensure(is_recorded, &format!("the message for {id} is lost"))
+}
+
+/// The run that this one has joined, the one that the latter has joined, and so on.
+fn joined_runs(
+    workflows: &Workflows,
+    row: &Coordination,
+) -> Result<Vec<Arc<Coordination>>, String> {
+    let mut all: Vec<Arc<Coordination>> = Vec::new();
+    while let Some(later) = status(all.last().map_or(row, |it| it)).joined.clone() {
+        all.push(workflows.row(&later).ok_or("a joined run is lost")?);
     }
-    let sent = Value::from(id.as_str());
-    let is_it =
-        |it: &&MessageBody| matches!(it, MessageBody::Value { value, .. } if *value == sent);
-    let count = history(&row).messages().map(|(it, _)| &it.body).filter(is_it).count();
-    if count == 0 {
-        workflows.network.count("late messages");
-        return ensure(is_dropped, &format!("the message for {id} is lost"));
+    Ok(all)
+}
+
+/// Checks that a joined run is listed as dropped work exactly if it has not passed on a message.
+fn check_late_messages(workflows: &Workflows, row: &Coordination) -> Verdict {
+    let later: Vec<_> = joined_runs(workflows, row)?.iter().map(|it| history(it)).collect();
+    if later.is_empty() {
+        return Ok(());
     }
-    ensure(count == 1, &format!("the message for {id} has arrived {count} times"))
+    let mut is_late = false;
+    for message in messages(row).iter().filter(|it| matches!(it.body, MessageBody::Value { .. })) {
+        let has_arrived = later.iter().any(|it| it.has_message(&message.id));
+        workflows.network.count(if has_arrived { "forwarded messages" } else { "late messages" });
+        is_late |= !has_arrived;
+    }
+    let (dropped, item) =
+        (workflows.row(&queue_id(DROPPED)), format!("{}//unread", row.request.id));
+    let is_listed = dropped.iter().flat_map(|it| messages(it)).any(|it| it.id == item.as_str());
+    ensure(is_listed || !is_late, "a message is lost")?;
+    ensure(is_late || !is_listed, "a forwarded message is listed as dropped")
 }
 
 /// Checks a limit, and counts how often it is reached.
@@ -259,6 +273,7 @@ impl Jobs {
                 Some(at) => self.check_victim(network, id, at, &rows),
                 None => check_outcome(network, row, &rows).and(check_streams(network, row)),
             };
+            let verdict = verdict.and(check_late_messages(workflows, row));
             verdict.map_err(|invariant| format!("{invariant}: {id}"))?;
             for entry in entries(row).filter(|_| Kind::of(id).has_queue()) {
                 match entry {
