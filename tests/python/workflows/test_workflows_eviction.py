@@ -229,3 +229,53 @@ def test_a_rerun_continues_after_a_compensation_that_was_retried(tmp_path):
             run.result(PATIENCE)
         assert run.rerun().result(PATIENCE) == "done"
     assert done == ["checked", "release", "release", "seat"]
+
+
+def test_a_rerun_makes_a_call_that_another_tasks_compensation_has_held_back(tmp_path):
+    has_begun, has_prepared = asyncio.Event(), asyncio.Event()
+
+    def release():
+        done.append("release")
+        if done.count("release") == 1:
+            raise durable.RetryAfter(0.3)
+
+    # The second result reaches the engine while the function is handling the first.
+    @durable.step
+    async def prepare():
+        await has_begun.wait()
+        has_prepared.set()
+
+    @durable.step(compensation=release)
+    async def reserve():
+        has_begun.set()
+        await has_prepared.wait()
+
+    @sync.durable.step(max_retries=0)
+    def check():
+        if "checked" not in done:
+            done.append("checked")
+            raise ValueError("an outage")
+
+    async def branch(name):
+        if name == "saga":
+            with suppress(KeyError), durable.saga():
+                await reserve()
+                raise KeyError
+        else:
+            await prepare()
+            await free("seat")
+
+    @sync.durable.workflow
+    def order():
+        check()
+        sync.durable.map(branch, ["saga", "calls"])
+        return "done"
+
+    with sync.CoordinationService(
+        {}, journal=tmp_path / "journal.db", workflows=[order]
+    ) as service:
+        run = service.start_workflow(order)
+        with pytest.raises(ValueError, match="an outage"):
+            run.result(PATIENCE)
+        assert run.rerun().result(PATIENCE) == "done"
+    assert sorted(done) == ["checked", "release", "release", "seat"]

@@ -47,8 +47,9 @@ impl Workflow {
     /// Whether this is a rerun that holds calls back, or may yet. It releases them only while its
     /// function is in memory, and the end of a compensation does not cause a replay.
     pub(crate) fn may_hold_calls(&self) -> bool {
-        let execution = &self.execution;
-        self.heir().is_some() && !(execution.rerun.has_caught_up && execution.new_calls.is_empty())
+        let progress = &self.execution.rerun;
+        let has_recorded_all = self.execution.new_calls.is_empty() && progress.held.is_empty();
+        self.heir().is_some() && !(progress.has_caught_up && has_recorded_all)
     }
 
     /// Binds a new rerun to the original's stores, and copies its earlier generations' streams.
