@@ -189,6 +189,27 @@ def test_nodes_come_and_go(calm: RaftCluster) -> None:
     assert _propose(leader, "after")
 
 
+@pytest.mark.parametrize("change", ["add", "remove"])
+def test_a_rejected_change_succeeds_as_soon_as_the_missing_node_runs(
+    steady: RaftCluster, change: str
+) -> None:
+    leader = steady.leader()
+    if change == "add":
+        argument = steady.addresses["d"] = f"d=127.0.0.1:{free_ports(1)[0]}"
+        missing = steady.nodes["d"] = steady.make("d")
+    else:
+        missing, removed = steady.others(leader)
+        argument = removed.node_id
+        missing.kill()
+    # With its process ready, the node starts within the leader's back-off.
+    missing.spawn()
+    with pytest.raises(NodeError, match="not responding"):
+        leader.ask(change, argument)
+    missing.ask("start")
+    leader.ask(change, argument)
+    assert len(leader.ask("status")["members"]) == (4 if change == "add" else 2)
+
+
 def test_a_single_node_grows_to_three(tmp_path: Path) -> None:
     with RaftCluster(tmp_path, ["a"], **CALM) as cluster:
         first = cluster.leader()

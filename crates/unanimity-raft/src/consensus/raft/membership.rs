@@ -254,7 +254,7 @@ async fn unresponsive_members(inner: &Inner, metrics: &Metrics) -> BTreeSet<Numb
     let calls = others.map(|(id, member)| async move {
         let address = inner.peers.address_of(*id, Some(member));
         let address = address.unwrap_or_else(|| PeerAddress::from(member));
-        let answer = inner.peers.call(&address, Request::Hello, timeout).await;
+        let answer = inner.peers.probe(&address, timeout).await;
         (answer.is_err() || inner.refusal_of(member).is_some()).then_some(*id)
     });
     futures_util::future::join_all(calls).await.into_iter().flatten().collect()
@@ -369,7 +369,7 @@ async fn check_new_node(
     member: &Member,
 ) -> Result<Option<Incarnation>, MembershipError> {
     let (address, timeout) = (PeerAddress::from(member), inner.options.election_timeout);
-    match inner.peers.call(&address, Request::Hello, timeout).await {
+    match inner.peers.probe(&address, timeout).await {
         Ok(Answer::Hello { is_initialized: false, incarnation, .. }) => Ok(incarnation),
         Ok(_) => Err(impossible(format!(
             "node {address} already belongs to a cluster; start it with an empty data_dir, and \

@@ -80,6 +80,16 @@ impl Peers {
         self.call_incarnation(to, None, request, timeout).await
     }
 
+    /// Sends a hello to a node, even if the last attempt to reach it has only just failed.
+    pub(super) async fn probe(
+        &self,
+        to: &PeerAddress,
+        timeout: Duration,
+    ) -> Result<Answer, TransportError> {
+        let hello = Request::Hello.encode(Route { from: self.incarnation, to: None });
+        self.answer_of(to, self.transport.probe(to, hello, timeout).await)
+    }
+
     /// Calls a node that must have this incarnation or a later one.
     async fn call_incarnation(
         &self,
@@ -89,7 +99,15 @@ impl Peers {
         timeout: Duration,
     ) -> Result<Answer, TransportError> {
         let route = Route { from: self.incarnation, to: incarnation };
-        let called = self.transport.call(to, request.encode(route), timeout).await;
+        self.answer_of(to, self.transport.call(to, request.encode(route), timeout).await)
+    }
+
+    /// Decodes a node's response, and notes whether the call has failed.
+    fn answer_of(
+        &self,
+        to: &PeerAddress,
+        called: Result<Vec<u8>, TransportError>,
+    ) -> Result<Answer, TransportError> {
         let answer = called.and_then(|bytes| match Answer::decode(&bytes) {
             Ok(Answer::Refused(reason)) | Err(reason) => Err(TransportError::Refused(reason)),
             Ok(answer) => Ok(answer),

@@ -19,7 +19,7 @@ use super::credentials::CredentialSource;
 use super::handshake::Identity;
 use super::listener::{self, Acceptor};
 use super::options::{SetupError, TransportOptions, check_exposure};
-use super::peer::Peer;
+use super::peer::{CallKind, Peer};
 use super::port::{Handler, PeerAddress, Transport, TransportError};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -177,7 +177,17 @@ impl Transport for Network {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let peer = self.peer(to);
-        Box::pin(async move { peer?.call(request, timeout).await })
+        Box::pin(async move { peer?.call(request, CallKind::Ordinary, timeout).await })
+    }
+
+    fn probe(
+        &self,
+        to: &PeerAddress,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
+        let peer = self.peer(to);
+        Box::pin(async move { peer?.call(request, CallKind::Probe, timeout).await })
     }
 
     fn frames_dropped(&self) -> u64 {

@@ -2,7 +2,7 @@
 //!
 //! A call registers itself in a table and waits. The peer's task connects on demand, writes
 //! requests, and routes responses to calls by number. While the peer is unreachable, calls fail
-//! immediately until the next attempt is due.
+//! immediately until the next attempt is due, or a probe asks for one.
 //!
 //! Invariants: a finished call is always removed from the table. When a connection breaks, all of
 //! its calls fail. Permits bound the number of calls, and therefore the table and the queue.
@@ -33,9 +33,18 @@ pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 type Answer = Result<Bytes, TransportError>;
 
+/// What a call does during the back-off.
+pub(super) enum CallKind {
+    /// It fails with the last error.
+    Ordinary,
+    /// It ends the back-off.
+    Probe,
+}
+
 /// A request queued for the peer's task.
 pub(super) struct QueuedRequest {
     number: u64,
+    kind: CallKind,
     body: Bytes,
 }
 
@@ -104,9 +113,10 @@ impl Peer {
     pub(super) async fn call(
         &self,
         request: Vec<u8>,
+        kind: CallKind,
         timeout: Duration,
     ) -> Result<Vec<u8>, TransportError> {
-        match tokio::time::timeout(timeout, self.submit(request.into())).await {
+        match tokio::time::timeout(timeout, self.submit(request.into(), kind)).await {
             Ok(answer) => answer.map(Vec::from),
             Err(_) => {
                 self.check_silence();
@@ -116,7 +126,7 @@ impl Peer {
         }
     }
 
-    async fn submit(&self, body: Bytes) -> Answer {
+    async fn submit(&self, body: Bytes, kind: CallKind) -> Answer {
         check_size(&self.address, &body, self.options.frame_bytes_max)?;
         let _call_permit = self.call_permits.acquire().await.map_err(|_| TransportError::Closed)?;
         let permit = self.byte_permits.acquire_many(bytes_units(body.len())).await;
@@ -125,7 +135,7 @@ impl Peer {
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         self.calls().insert(number, reply);
         let _call = CallGuard { peer: self, number };
-        let request = QueuedRequest { number, body };
+        let request = QueuedRequest { number, kind, body };
         self.queue.send(request).await.map_err(|_| TransportError::Closed)?;
         answer.await.unwrap_or(Err(TransportError::Closed))
     }
@@ -173,8 +183,8 @@ impl Peer {
     pub(super) async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<QueuedRequest>) {
         let seed = RandomState::new().hash_one(&self.address);
         let backoff = Backoff { base: RECONNECT_MIN, cap: self.options.reconnect_max, seed };
-        let mut attempt = 0;
-        while let Some(request) = requests.recv().await {
+        let (mut attempt, mut next) = (0, requests.recv().await);
+        while let Some(request) = next {
             let error = match self.connect().await {
                 Ok(connection) => {
                     let (error, has_responded) =
@@ -185,26 +195,29 @@ impl Peer {
                 Err(error) => error,
             };
             self.fail_all(&error);
-            self.fail_until_retry(backoff.delay(attempt), &error, &mut requests).await;
+            next = self.fail_until_retry(backoff.delay(attempt), &error, &mut requests).await;
             attempt = attempt.saturating_add(1);
         }
     }
 
-    /// Fails calls with the last error until the next attempt is due.
+    /// Fails calls with the last error until the next attempt is due. Returns the request that
+    /// starts that attempt.
     async fn fail_until_retry(
         &self,
         delay: Duration,
         error: &TransportError,
         requests: &mut mpsc::Receiver<QueuedRequest>,
-    ) {
+    ) -> Option<QueuedRequest> {
         let due = tokio::time::sleep(delay);
         tokio::pin!(due);
         loop {
             tokio::select! {
-                () = &mut due => return,
+                () = &mut due => return requests.recv().await,
                 request = requests.recv() => match request {
-                    Some(request) => self.settle(request.number, Err(error.clone())),
-                    None => return,
+                    Some(QueuedRequest { number, kind: CallKind::Ordinary, .. }) => {
+                        self.settle(number, Err(error.clone()));
+                    }
+                    other => return other,
                 },
             }
         }
@@ -296,7 +309,7 @@ impl Peer {
     }
 
     fn put(&self, writer: &mut Writer, frame_max: usize, request: QueuedRequest) {
-        let QueuedRequest { number, body } = request;
+        let QueuedRequest { number, body, .. } = request;
         if !self.calls().contains_key(&number) {
             return;
         }

@@ -119,6 +119,17 @@ pub trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 
+    /// Like [`Self::call`], but tries to connect even during the back-off after a failure, so that
+    /// an error shows that the node is unreachable now.
+    fn probe(
+        &self,
+        to: &PeerAddress,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
+        self.call(to, request, timeout)
+    }
+
     /// The number of inbound frames that were damaged, or did not come from the cluster.
     fn frames_dropped(&self) -> u64 {
         0
