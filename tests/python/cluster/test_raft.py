@@ -143,24 +143,41 @@ def test_everything_is_there_after_all_were_killed(cluster: RaftCluster) -> None
         assert _decided(again, f"t{number}") == ("ABORT" if number % 2 else "COMMIT")
 
 
+def _behind(proxy: FaultProxy, folder: Path, **options: Any) -> RaftCluster:
+    ports = dict(zip("abc", free_ports(3), strict=True))
+    fronts = {node_id: proxy.before(node_id, port) for node_id, port in ports.items()}
+    cluster = RaftCluster(folder, fronts=fronts, **options)
+    cluster.ports.update(ports)
+    for node_id, node in cluster.nodes.items():
+        node.options["listen"] = f"127.0.0.1:{ports[node_id]}"
+    return cluster
+
+
 def test_a_node_without_a_majority_on_its_side_of_a_cut_decides_nothing(tmp_path: Path) -> None:
-    with FaultProxy() as proxy:
-        ports = dict(zip("abc", free_ports(3), strict=True))
-        fronts = {node_id: proxy.before(node_id, port) for node_id, port in ports.items()}
-        cluster = RaftCluster(tmp_path, fronts=fronts)
-        cluster.ports.update(ports)
-        for node_id, node in cluster.nodes.items():
-            node.options["listen"] = f"127.0.0.1:{ports[node_id]}"
-        with cluster:
-            old = cluster.leader()
-            others = [node.node_id for node in cluster.others(old)]
-            proxy.isolate(old.node_id, others)
-            new = cluster.leader(others)
-            assert _propose(new, "t1", "ABORT")
-            assert not old.ask("propose", "t1", "COMMIT", {})
-            proxy.heal()
-            cluster.leader()
-            assert _decided(old, "t1") == "ABORT"
+    with FaultProxy() as proxy, _behind(proxy, tmp_path) as cluster:
+        old = cluster.leader()
+        others = [node.node_id for node in cluster.others(old)]
+        proxy.isolate(old.node_id, others)
+        new = cluster.leader(others)
+        assert _propose(new, "t1", "ABORT")
+        assert not old.ask("propose", "t1", "COMMIT", {})
+        proxy.heal()
+        cluster.leader()
+        assert _decided(old, "t1") == "ABORT"
+
+
+def test_a_follower_forwards_a_command_as_soon_as_it_can_reach_the_leader(tmp_path: Path) -> None:
+    with FaultProxy() as proxy, _behind(proxy, tmp_path, **STEADY) as cluster:
+        leader = cluster.leader()
+        follower, _ = cluster.others(leader)
+        proxy.cut(follower.node_id, leader.node_id)
+        # Each failure lengthens the follower's back-off.
+        for _ in range(5):
+            with pytest.raises(NodeError):
+                follower.ask("transfer", leader.node_id)
+        proxy.heal()
+        follower.ask("transfer", leader.node_id)
+        assert cluster.leader() is leader
 
 
 def test_nodes_come_and_go(calm: RaftCluster) -> None:

@@ -130,7 +130,7 @@ async fn change_once(inner: &Arc<Inner>, request: Request) -> Result<(), Members
         };
     }
     let timeout = catch_up_max(inner) + inner.options.election_timeout * 4;
-    match inner.peers.call(&address, request, timeout).await {
+    match inner.peers.probe(&address, request, timeout).await {
         Ok(Answer::Changed(changed)) => changed,
         Ok(other) => Err(MembershipError::NoAnswer(format!("unexpected response: {other:?}"))),
         Err(TransportError::Refused(reason)) => Err(impossible(reason)),
@@ -254,7 +254,7 @@ async fn unresponsive_members(inner: &Inner, metrics: &Metrics) -> BTreeSet<Numb
     let calls = others.map(|(id, member)| async move {
         let address = inner.peers.address_of(*id, Some(member));
         let address = address.unwrap_or_else(|| PeerAddress::from(member));
-        let answer = inner.peers.probe(&address, timeout).await;
+        let answer = inner.peers.probe(&address, Request::Hello, timeout).await;
         (answer.is_err() || inner.refusal_of(member).is_some()).then_some(*id)
     });
     futures_util::future::join_all(calls).await.into_iter().flatten().collect()
@@ -369,7 +369,7 @@ async fn check_new_node(
     member: &Member,
 ) -> Result<Option<Incarnation>, MembershipError> {
     let (address, timeout) = (PeerAddress::from(member), inner.options.election_timeout);
-    match inner.peers.probe(&address, timeout).await {
+    match inner.peers.probe(&address, Request::Hello, timeout).await {
         Ok(Answer::Hello { is_initialized: false, incarnation, .. }) => Ok(incarnation),
         Ok(_) => Err(impossible(format!(
             "node {address} already belongs to a cluster; start it with an empty data_dir, and \
@@ -489,7 +489,7 @@ async fn transfer_to(
     let Some(address) = inner.peers.address_of(target, member.as_ref()) else {
         return Err(impossible("the target node has no known address"));
     };
-    let answer = inner.peers.call(&address, Request::Elect, inner.options.election_timeout).await;
+    let answer = inner.peers.probe(&address, Request::Elect, inner.options.election_timeout).await;
     answer.map_err(|error| failed(&error.to_string()))?;
     let mut server = inner.raft.server_metrics();
     let leads = server.wait_for(|server| server.current_leader == Some(target));

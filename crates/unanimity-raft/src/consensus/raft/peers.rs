@@ -80,14 +80,15 @@ impl Peers {
         self.call_incarnation(to, None, request, timeout).await
     }
 
-    /// Sends a hello to a node, even if the last attempt to reach it has only just failed.
+    /// Calls a node on behalf of an operator, even if the last attempt to reach it has just failed.
     pub(super) async fn probe(
         &self,
         to: &PeerAddress,
+        request: Request,
         timeout: Duration,
     ) -> Result<Answer, TransportError> {
-        let hello = Request::Hello.encode(Route { from: self.incarnation, to: None });
-        self.answer_of(to, self.transport.probe(to, hello, timeout).await)
+        let route = Route { from: self.incarnation, to: None };
+        self.answer_of(to, self.transport.probe(to, request.encode(route), timeout).await)
     }
 
     /// Calls a node that must have this incarnation or a later one.

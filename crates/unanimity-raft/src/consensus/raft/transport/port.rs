@@ -119,8 +119,8 @@ pub trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 
-    /// Like [`Self::call`], but tries to connect even during the back-off after a failure, so that
-    /// an error shows that the node is unreachable now.
+    /// Like [`Self::call`], but ends the back-off after a failure instead of repeating its error.
+    /// If an attempt to connect is in progress, it shares that attempt's result.
     fn probe(
         &self,
         to: &PeerAddress,
