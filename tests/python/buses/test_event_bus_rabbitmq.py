@@ -198,7 +198,8 @@ def test_kills_lose_no_event_and_streams_keep_their_order(tmp_path: Path) -> Non
         workers = [begin() for _ in range(3)]
         # RabbitMQ does not recover a quorum queue that it was creating when it was killed.
         for worker in workers:
-            assert await asyncio.to_thread(worker.stdout.readline) == "ready\n"
+            line = await asyncio.to_thread(worker.stdout.readline)
+            assert line == "ready\n", worker.stderr.read()
         outage = server.start_seconds + PATIENCE
         async with RabbitMqEventBus(server.url, publish_seconds=outage) as bus:
             streams = (publish(bus, f"s{number}") for number in range(STREAMS))
@@ -364,6 +365,21 @@ def test_it_works_without_asyncio(source: str) -> None:
             bus.publish_event(event("1"))
             assert handled.get(timeout=PATIENCE) == "1"
         assert bus.parked() == []
+
+
+@needs_server
+async def test_workers_can_create_their_group_at_the_same_time(rabbitmq: RabbitMqServer) -> None:
+    chance = random.Random(suite.seed())
+
+    async def join(bus: RabbitMqEventBus, group: str) -> None:
+        await asyncio.sleep(chance.uniform(0, 0.02))
+        await (await bus.subscribe("PAID", print, group=group)).unsubscribe()
+
+    async with contextlib.AsyncExitStack() as stack:
+        buses = [RabbitMqEventBus(rabbitmq.url, exchange="fleet", partitions=1) for _ in range(8)]
+        await asyncio.gather(*map(stack.enter_async_context, buses))
+        for number in range(15):
+            await asyncio.gather(*(join(bus, f"group{number}") for bus in buses))
 
 
 @needs_server

@@ -10,11 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 import uuid
 from typing import Any
 
 from ...._base.timeouts import with_timeout
 from .server import REQUEST_TIMEOUT_SECONDS, Disconnected, Link, Message, await_response
+
+# A queue rejects messages until it has a leader, for example while another process is creating it.
+_ELECTION_SECONDS = 5.0
+_PAUSE_SECONDS = 0.1
 
 
 class Position:
@@ -33,18 +38,22 @@ class Position:
 
     async def probe(self) -> None:
         """Raise unless the queue accepts messages. It can be declared even if it has no leader."""
-        try:
-            # Owners ignore an empty position.
-            await self._put({}, uuid.uuid4().hex)
-        except Disconnected as error:
-            if not self._link.connection.is_opened:
-                raise
-            raise Disconnected(
-                f"the queue {self._queue} does not accept messages ({error}), so its consumer "
-                "group cannot receive events. Start any RabbitMQ nodes that are down. If all are "
-                "running and the queue still has no leader, delete that queue; the group then "
-                "receives the stored events of its partition again"
-            ) from error
+        until = time.monotonic() + _ELECTION_SECONDS
+        while True:
+            try:
+                # Owners ignore an empty position.
+                return await self._put({}, uuid.uuid4().hex)
+            except Disconnected as error:
+                if not self._link.connection.is_opened:
+                    raise
+                if time.monotonic() >= until:
+                    raise Disconnected(
+                        f"the queue {self._queue} does not accept messages ({error}), so its "
+                        "consumer group cannot receive events. Start any RabbitMQ nodes that are "
+                        "down. If all are running and the queue still has no leader, delete that "
+                        "queue; the group then receives the stored events of its partition again"
+                    ) from error
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     async def acquire(self) -> dict[str, Any] | None:
         """Wait until this process owns the position, and return it. It is empty for a new group.
