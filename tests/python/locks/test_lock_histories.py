@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 import signal
+import subprocess
 import sys
 import time
 
@@ -11,9 +12,10 @@ import pytest
 
 import forked
 import suite
+import unanimity
 from servers.lock_backends import fresh, lock_ensemble, lock_server
 from servers.server_places import free_ports
-from waiting import eventually
+from waiting import eventually, wait_until_stopped
 
 
 def components(kind, request, folder):
@@ -76,6 +78,43 @@ def test_a_history_with_faults_has_no_overlap_and_leaves_no_lock(kind, request, 
             worker.kill()
             worker.wait()
     check_history(map(json.loads, history.read_text().splitlines()))
+
+
+PAUSED_IN_A_BLOCK = """
+import asyncio, json, os, signal, sys, unanimity
+
+async def main(kind, options, name):
+    async with getattr(unanimity, kind)(**json.loads(options)) as locks:
+        try:
+            async with locks.lock(name, "exclusive", "paused"):
+                os.kill(os.getpid(), signal.SIGSTOP)
+        except unanimity.LockLost:
+            print("lost")
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["postgres", "zookeeper"])
+async def test_a_block_that_ends_right_after_a_pause_reports_its_loss(kind, request, tmp_path):
+    component, [options, *_] = components(kind, request, tmp_path)
+    program = [sys.executable, "-c", PAUSED_IN_A_BLOCK, component, json.dumps(options)]
+    # Each holder's release races with the thread that notices the pause.
+    names, holders = "abcdefgh", []
+    try:
+        for name in names:
+            holders.append(subprocess.Popen([*program, name], stdout=subprocess.PIPE, text=True))
+            wait_until_stopped(holders[-1].pid)
+        async with getattr(unanimity, component)(**options) as locks:
+            for name, holder in zip(names, holders, strict=True):
+                async with locks.lock(name, "exclusive", "next", 60):
+                    holder.send_signal(signal.SIGCONT)
+                    assert holder.stdout.read() == "lost\n"
+    finally:
+        for holder in holders:
+            holder.kill()
+            holder.communicate()
 
 
 def check_history(spans):

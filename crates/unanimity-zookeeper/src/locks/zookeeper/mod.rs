@@ -250,17 +250,19 @@ impl SharedManager {
             let taken = shared::take(&mut self.state(), &lock_id, requester);
             match taken {
                 Some(taken) => {
+                    // After a pause of this process, a release can overtake the report of a loss.
+                    replies.push((lock_id, taken.room.session.is_alive(), reply));
                     held.push(taken);
-                    replies.push((lock_id, reply));
                 }
                 None => reply.send(Ok(false)),
             }
         }
         let release = self.release(held);
         self.start(async move {
-            for ((lock_id, reply), released) in replies.into_iter().zip(release.await) {
+            for ((lock_id, was_held, reply), released) in replies.into_iter().zip(release.await) {
                 let reason = || "its session ended before the release was acknowledged".to_owned();
                 reply.send(match released {
+                    Ok(false) | Err(_) if !was_held => Ok(false),
                     Ok(false) => Err(LockError::Lost { lock_id, reason: reason() }),
                     released => released,
                 });
