@@ -161,6 +161,12 @@ impl<R, G, D> LockClient<R, G, D> {
             held.standing = Standing::Releasing;
             // After a pause of this process, a release can come before the tick.
             held.was_kept = is_valid && held.lease_until.is_none_or(|until| now < until);
+            if !held.was_kept {
+                // No tick reports it from now on, and the server may never respond.
+                let reason = if is_valid { "its lease expired" } else { "its session expired" };
+                let lost = Event::Lost(lock_id.clone(), requester.clone(), reason.to_owned());
+                self.effects.push(Effect::Notify(lost));
+            }
         }
         held.standing != Standing::Lost
     }

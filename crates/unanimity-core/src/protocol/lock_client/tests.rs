@@ -141,6 +141,20 @@ fn a_resent_release_does_not_hide_an_expired_lease() {
     assert!(!client.released((&lock, &ann()), false, true));
 }
 
+#[test]
+fn a_release_that_overtakes_the_tick_reports_the_loss() {
+    for (lease, session_until, now, losses) in [(1, 9, 2, 1), (9, 1, 2, 1), (9, 9, 2, 0)] {
+        let mut client = client(BY_CLIENT);
+        let lock = hold(&mut client, Some(SECOND * lease));
+        client.renew_session(Validity { suspend_at: Timestamp::NEVER, until: at(session_until) });
+        client.take_effects();
+        assert!(client.begin_release(at(now), &lock, &ann()));
+        client.tick(at(now));
+        let is_loss = |it: &_| matches!(it, Effect::Notify(Event::Lost(..)));
+        assert_eq!(client.take_effects().into_iter().filter(is_loss).count(), losses);
+    }
+}
+
 /// A client, a server that responds late and at random, and what the callers have been told. The
 /// token of a grant is the id of its wait, and so is the number of its caller.
 struct World {
