@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 
 import pytest
 
@@ -14,6 +15,7 @@ import forked
 import suite
 import unanimity
 from servers.lock_backends import fresh, lock_ensemble, lock_server
+from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from waiting import eventually, wait_until_stopped
 
@@ -95,26 +97,47 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@contextmanager
+def paused_holders(component, options):
+    """Yield several processes by resource, since each release races with the check of the clock."""
+    program = [sys.executable, "-c", PAUSED_IN_A_BLOCK, component, json.dumps(options)]
+    holders = {}
+    try:
+        for name in "abcdefghijkl":
+            holders[name] = subprocess.Popen([*program, name], stdout=subprocess.PIPE, text=True)
+            wait_until_stopped(holders[name].pid)
+        yield holders
+    finally:
+        for holder in holders.values():
+            holder.kill()
+            holder.communicate()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["postgres", "zookeeper"])
 async def test_a_block_that_ends_right_after_a_pause_reports_its_loss(kind, request, tmp_path):
     component, [options, *_] = components(kind, request, tmp_path)
-    program = [sys.executable, "-c", PAUSED_IN_A_BLOCK, component, json.dumps(options)]
-    # Each holder's release races with the thread that notices the pause.
-    names, holders = "abcdefgh", []
-    try:
-        for name in names:
-            holders.append(subprocess.Popen([*program, name], stdout=subprocess.PIPE, text=True))
-            wait_until_stopped(holders[-1].pid)
+    with paused_holders(component, options) as holders:
         async with getattr(unanimity, component)(**options) as locks:
-            for name, holder in zip(names, holders, strict=True):
+            for name, holder in holders.items():
                 async with locks.lock(name, "exclusive", "next", 60):
                     holder.send_signal(signal.SIGCONT)
                     assert holder.stdout.read() == "lost\n"
-    finally:
-        for holder in holders:
-            holder.kill()
-            holder.communicate()
+
+
+@pytest.mark.long
+async def test_a_block_reports_its_loss_although_the_release_gets_no_response():
+    with PostgresCluster() as server:
+        options = {"dsn": server.dsn(server.create_database()), "session_timeout_ms": 4000}
+        with paused_holders("PostgresLockManager", options) as holders:
+            async with unanimity.PostgresLockManager(**options) as locks:
+                for name in holders:
+                    async with locks.lock(name, "exclusive", "next", 60):
+                        pass
+            server.kill()
+            for holder in holders.values():
+                holder.send_signal(signal.SIGCONT)
+            assert {holder.stdout.read() for holder in holders.values()} == {"lost\n"}
 
 
 def check_history(spans):
