@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache, partial, wraps
 from importlib import import_module
 from importlib.util import find_spec
-from types import ModuleType
+from types import MethodType, ModuleType
 from typing import Any
 
 from .._base.log import logger
@@ -46,7 +46,7 @@ def watch_starts(wrap: _Wrap) -> None:
     @wraps(start)
     def wrap_and_start(self: threading.Thread) -> None:
         if (run := wrap(own := self.run, self)) is not own:
-            self.run = run  # type: ignore[method-assign]
+            replace_run(self, run)
         start(self)
 
     threading.Thread.start = wrap_and_start  # type: ignore[method-assign]
@@ -55,6 +55,11 @@ def watch_starts(wrap: _Wrap) -> None:
         _watch_thread_pool(wrap, import_module(_POOL))
     else:
         sys.meta_path.insert(0, _AfterImport(_POOL, partial(_watch_thread_pool, wrap)))
+
+
+def replace_run(thread: threading.Thread, run: Callable[[], object]) -> None:
+    """Assign a bound method, because Sentry unbinds `run` and calls it with the thread."""
+    thread.run = MethodType(lambda _: run(), thread)  # type: ignore[method-assign]
 
 
 def _watch_thread_pool(wrap: _Wrap, module: ModuleType) -> None:

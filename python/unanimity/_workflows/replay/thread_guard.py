@@ -16,6 +16,7 @@ from typing import Any
 from weakref import ref
 
 from ..._runtime.attempt import CURRENT, THREAD_ORIGIN, calling_attempt
+from ..._runtime.thread_hooks import replace_run
 from .context_variables import (
     CURRENT_TASK,
     IS_UNRECORDED,
@@ -64,7 +65,7 @@ def watch_threads() -> None:
     def start_for_run(thread: Thread, /, *args: Any, **kwargs: Any) -> None:
         # A pool's threads also work for other callers.
         if not getattr(_this_thread, "is_submitting", False) and (call := _caller()) is not None:
-            thread.run = partial(call, thread.run)  # type: ignore[method-assign]
+            replace_run(thread, partial(call, thread.run))
         return start(thread, *args, **kwargs)
 
     @wraps(submit)
