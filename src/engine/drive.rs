@@ -166,6 +166,9 @@ impl EngineState {
 
     /// Steps a machine and executes its effects. Does nothing if the slot is no longer in use.
     pub(crate) fn step(&mut self, core: &Core, key: SlotKey, input: Input) {
+        if self.holds_for_permit(core, key, &input) {
+            return;
+        }
         let now = core.clock.now();
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.stepped_at = now;
@@ -233,6 +236,10 @@ impl EngineState {
                 entry.respond_to_repeats(core);
                 entry.confirm_commands(core);
                 entry.respond_if_parked(core);
+                if entry.is_idle_with_permit() {
+                    // The turn of a key that was free is already in the inbox.
+                    core.post_work(move |state, core| state.start_waiting(core, key));
+                }
                 return;
             };
             match effect {
@@ -331,7 +338,10 @@ impl EngineState {
             Effect::Call { participant, call, timeout } => {
                 self.call_store(core, key, participant, call, timeout);
             }
-            Effect::Execute { .. } => self.call_step(core, key, effect),
+            Effect::Execute { .. } => {
+                self.reclaim_permit(core, key);
+                self.call_step(core, key, effect);
+            }
             Effect::Cancel { step } => self.cancel_step(core, key, step),
             Effect::EnterTurns { turns } => {
                 self.key_order.enter(core, &mut self.table, key, &turns);

@@ -120,13 +120,14 @@ class UserCode:
         group: AttemptGroup,
         name: str,
         is_success: Callable[[Any], bool] | None = None,
+        store: str | None = None,
     ) -> None:
         """Wrap a function, which has this name in messages.
 
         `is_success` judges the results of a function that can also fail without raising.
         """
         self.function, self.group, self.__qualname__ = function, group, name
-        self.is_success = is_success
+        self.is_success, self.store = is_success, store
         _install_hooks()
 
 
@@ -209,6 +210,8 @@ class Attempt:
     """The attempt that has requested this one's coordination."""
     coordination_id: str | None = None
     """The coordination whose step it executes or compensates."""
+    store: str | None = None
+    """The store whose method it calls, and whose threads it uses."""
     queue: tuple[str, int] | None = None
     """The name and the limit of a queue that decides how many threads such steps need."""
     on_overrun: Callable[[], object] | None = None
@@ -264,6 +267,7 @@ class Attempt:
             raise Interrupted
         self.group, self.parent, self._name = group, parent, code.__qualname__
         self.code_type, self._is_success = type(code), code.is_success
+        self.store = code.store
         context.run(CURRENT.set, self)
         return code.function
 

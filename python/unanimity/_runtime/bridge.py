@@ -92,6 +92,11 @@ async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     return await _own_runners().in_thread(function, arguments, {})
 
 
+async def in_thread_of(store: str | None, function: Callable[[], Any]) -> Any:
+    """Like `in_thread`, but in this store's pool even if the engine has not made the call."""
+    return await _own_runners().in_thread(function, (), {}, _STORES, store)
+
+
 async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     """Run a synchronous step or handler in a thread.
 
@@ -161,7 +166,7 @@ class Runners:
         self._loop = loop
         self._idle: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self._executors: dict[_Pool, Threads] = {}
+        self._executors: dict[tuple[_Pool, str | None], Threads] = {}
         self._threads_max: int | None = None
         # The context for callbacks that do not belong to any call.
         self._context = Context()
@@ -304,11 +309,15 @@ class Runners:
         arguments: tuple[Any, ...],
         keywords: dict[str, Any] | None,
         pool: _Pool = _STORES,
+        store: str | None = None,
     ) -> Any:
         """Run a synchronous method in a thread. If it returns an awaitable, await that too."""
         # A context cannot be entered twice, and the loop's side of the call is using this one.
         run, attempt = copy_context().run, CURRENT.get()
-        thread = self._threads(pool).submit(run, _call_sync, method, arguments, keywords or {})
+        if attempt is not None and not attempt.is_over:
+            store = attempt.store or store
+        threads = self._threads(pool, store)
+        thread = threads.submit(run, _call_sync, method, arguments, keywords or {})
         try:
             answer = await (attempt.wait_for_function if attempt else asyncio.wrap_future)(thread)
         finally:
@@ -325,15 +334,18 @@ class Runners:
         for executor in self._executors.values():
             executor.shutdown(wait=False, cancel_futures=True)
 
-    def _threads(self, pool: _Pool) -> Threads:
-        executor = self._executors.get(pool)
+    def _threads(self, pool: _Pool, store: str | None) -> Threads:
+        """Return a pool. Each store has its own, so that a hung one cannot stop the others."""
+        # A limit of one is for clients that all stores share, and that allow only one thread.
+        key = (pool, None if self._threads_max == 1 else store)
+        executor = self._executors.get(key)
         if executor is None:
             name = "unanimity-store" if pool is _STORES else "unanimity-store-step"
             executor = Threads((self._threads_max or _SYNC_THREADS_MAX) + pool[1], name)
             # Idle threads exit. A hung thread is not waited for.
             ending = weakref.finalize(self, executor.shutdown, wait=False, cancel_futures=True)
             ending.atexit = False
-            self._executors[pool] = executor
+            self._executors[key] = executor
         return executor
 
     def suspends(self) -> None:

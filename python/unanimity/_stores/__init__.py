@@ -564,7 +564,7 @@ class PythonStore:
         methods: dict[str, tuple[object, bool]] = {}
         for own, call in found.items():
             code = RecoveryCode if own in _RECOVERY_METHODS else UserCode
-            marked = code(call, group, f"store '{name}': {own}()", _IS_SUCCESS.get(own))
+            marked = code(call, group, f"store '{name}': {own}()", _IS_SUCCESS.get(own), name)
             methods[own] = (marked, is_async(call))
         return cls(
             name,

@@ -209,6 +209,9 @@ impl EngineState {
         if is_full && !is_nested && !self.has_permit_for(core, &request) {
             return refuse(&request, waiter, "request.overloaded", self.permits.overload_message());
         }
+        if !is_nested && let Some(message) = self.objection_to_waiting(core, &request) {
+            return refuse(&request, waiter, "request.overloaded", message);
+        }
         let mut entry = Entry::new(machine, attachment);
         entry.recorded = recorded;
         entry.enlisted = enlisted;

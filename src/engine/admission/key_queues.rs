@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::model::ids::CoordinationId;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::protocol::Input;
 use crate::protocol::key_order::{KeyQueues, OrderingKey};
@@ -150,6 +151,12 @@ impl KeyOrder {
             key.key.is_some() && places.is_none_or(|places| places.keys.contains_key(*key))
         });
         queued.any(|key| self.first_turn(key).is_none_or(|(first, _)| first != slot))
+    }
+
+    /// Whether one of a new request's operations would be queued behind another.
+    pub(crate) fn would_queue(&self, request: &CoordinationRequest) -> bool {
+        let mut keys = request.operations.iter().map(OrderingKey::of);
+        keys.any(|key| self.queues.is_taken(&key) || self.keyless.is_taken(&key))
     }
 
     /// Whether a call of [`Self::next_batch`] must be scheduled now.

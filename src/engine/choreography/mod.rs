@@ -36,8 +36,9 @@ use super::core::Core;
 use super::drive::EngineState;
 use super::table::SlotKey;
 
-/// The maximum number of slips handled concurrently per store.
-const SLIPS_MAX: usize = 64;
+/// The fewest slips that a process may hold per store. The limit only bounds their memory: a slip
+/// stays here while its hop waits, and permits limit the hops that call the store.
+const SLIPS_MIN: usize = 10_000;
 /// The bus redelivers a slip after this time. The second delivery joins the first.
 const HOP_TIMEOUT: Duration = Duration::from_secs(300);
 const BUS_RETRY: Duration = Duration::from_secs(1);
@@ -132,6 +133,8 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
         return;
     }
     let weak = Arc::downgrade(core);
+    let options = &core.ports.options;
+    let in_flight_max = options.concurrent_max + options.queued_max.max(SLIPS_MIN);
     let subscription =
         |kind: String, group: Option<String>, handler: Arc<dyn EventHandler>| SubscribeRequest {
             kind: Some(kind),
@@ -140,7 +143,7 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             // The bus redelivers a slip indefinitely, until an operator fixes or redrives whatever
             // blocks it.
             attempts_max: u32::MAX,
-            in_flight_max: SLIPS_MAX,
+            in_flight_max,
             timeout: HOP_TIMEOUT,
         };
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));

@@ -30,7 +30,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::journal::streams::{Projection, Streams};
 use crate::journal::{Journal, JournalError};
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::request::CoordinationType;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::protocol::Input;
 
 use super::Coordinator;
@@ -100,6 +100,14 @@ pub(crate) struct ProjectionWaits {
     resumed: Vec<SlotKey>,
     /// The resumed coordinations that the in-flight query is for.
     asked: Vec<SlotKey>,
+}
+
+impl ProjectionWaits {
+    /// Whether coordinations are waiting for one of a request's stores.
+    pub(crate) fn is_behind(&self, request: &CoordinationRequest) -> bool {
+        let mut waits = request.stores.iter().filter_map(|store| self.stores.get(store));
+        waits.any(|it| !it.waiting.is_empty())
+    }
 }
 
 #[derive(Default)]

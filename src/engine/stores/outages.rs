@@ -114,6 +114,16 @@ impl Outages {
         waiting.calling.remove(&key) || waiting.unanswered.remove(&key)
     }
 
+    /// Whether any store may be unresponsive.
+    pub(crate) fn has_any(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Whether this store did not respond to its last call.
+    pub(crate) fn has(&self, store: &StoreName) -> bool {
+        self.0.get(store).is_some_and(|waiting| waiting.outage.is_some())
+    }
+
     /// Removes a finished coordination.
     pub(crate) fn forget(&mut self, key: SlotKey) {
         self.0.retain(|_, waiting| {

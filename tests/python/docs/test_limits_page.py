@@ -70,7 +70,11 @@ ROWS = [
         "crates/unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX",
         "",
     ),
-    ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/admission/permits.rs"),
+    (
+        "queued coordinations",
+        "src/engine/options.rs:queued_max",
+        "src/engine/admission/permits/mod.rs",
+    ),
     (
         "requests that wait for locks",
         "crates/unanimity-local/src/locks/local.rs:WAITS_MAX",

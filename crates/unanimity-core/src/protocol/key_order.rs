@@ -82,6 +82,11 @@ impl<T: Clone + Eq> KeyQueues<T> {
         if at < width { queue.get(width - 1).cloned() } else { None }
     }
 
+    /// Whether a new ticket for this key would have to wait.
+    pub fn is_taken(&self, key: &OrderingKey) -> bool {
+        self.queues.get(key).is_some_and(|queue| queue.len() >= self.width(key))
+    }
+
     /// The tickets in a key's queue, in order.
     pub fn tickets(&self, key: &OrderingKey) -> impl Iterator<Item = &T> {
         self.queues.get(key).into_iter().flatten()

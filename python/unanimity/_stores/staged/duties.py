@@ -88,7 +88,8 @@ async def in_thread(function: Callable[..., _Answer], *arguments: Any) -> _Answe
     if is_replaced():
         thread = _thread_by_pid.setdefault(os.getpid(), Threads(1, "unanimity-client"))
         return await loop.run_in_executor(thread, copy_context().run, call)
-    answer: _Answer = await bridge.in_thread(call)
+    store = getattr(getattr(function, "__self__", None), "store_name", None)
+    answer: _Answer = await bridge.in_thread_of(store, call)
     return answer
 
 

@@ -3,19 +3,22 @@
 //! A coordination holds a permit from its begin record until its caller receives a response. It
 //! holds none while waiting for locks, so that a contended key does not slow down other work, and
 //! it requests one when its locks are granted. A coordination with a permit never waits for a lock,
-//! so permits and locks cannot deadlock.
+//! so permits and locks cannot deadlock. It also returns its permit during any other wait in which
+//! it calls no store (`waiting`).
 //!
 //! **A coordination started by a step** needs no permit, because the step's coordination holds one
-//! until the nested coordination has finished.
+//! until the nested coordination has finished. Nor do the hops of such a choreographed saga.
 //!
 //! **An unresponsive store** would soon tie up all permits. A coordination that has waited for a
 //! store for [`LEND_AFTER`] therefore lends out its permit as soon as another needs it. The number
 //! of coordinations waiting for that store is capped at the number of permits. Others that need the
 //! store are held back until it responds, and all the rest run.
 //!
-//! Invariants: at most `concurrent_max` coordinations hold a permit. The queue is in request order,
-//! or in grant order for coordinations with locks. Keys of entries that no longer exist are
-//! skipped.
+//! Invariants: a coordination starts only while fewer than `concurrent_max` hold a permit. The
+//! queue is in request order, or in grant order for coordinations with locks. Keys of entries that
+//! no longer exist are skipped.
+
+mod waiting;
 
 use std::collections::VecDeque;
 use std::mem;
@@ -25,6 +28,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::step::StepState;
 use crate::protocol::Input;
 
+use self::waiting::{Wait, Waiting};
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::table::{Entry, SlotKey};
@@ -46,6 +50,8 @@ pub(crate) enum Permit {
     Taken,
     /// The permit is lent out, and the coordination is waiting for these stores.
     Lent(Vec<usize>),
+    /// The permit was returned, because no store is being called.
+    Waiting(Box<Wait>),
 }
 
 /// The load on one store.
@@ -53,7 +59,7 @@ pub(crate) enum Permit {
 struct Load {
     /// The number of permit holders that use the store.
     running: usize,
-    /// The number of coordinations that have lent out their permit and are waiting for the store.
+    /// The number of coordinations that are waiting for the store without a permit.
     lent: usize,
     /// Queued coordinations that are held back because this store is full.
     held_back: VecDeque<SlotKey>,
@@ -69,6 +75,9 @@ pub(crate) struct Permits {
     running: usize,
     /// The number of coordinations that have lent out their permit.
     lent: usize,
+    /// The sum of [`Load::lent`] over all stores.
+    stalled: usize,
+    waiting: Waiting,
     /// The number of coordinations waiting for locks.
     locking: usize,
     /// The number of coordinations waiting for a permit.
@@ -89,9 +98,9 @@ impl Permits {
         self.queued
     }
 
-    /// The number of running coordinations, including those that have lent out their permit.
+    /// The number of running coordinations, including those that wait without their permit.
     pub(crate) fn busy(&self) -> usize {
-        self.running + self.lent
+        self.running + self.lent + self.waiting.total()
     }
 
     /// Explains to a caller why there is no capacity for another request.
@@ -146,6 +155,23 @@ impl Permits {
         stores.for_each(|store| self.load(store).running += 1);
     }
 
+    /// Counts a coordination that waits for these stores without a permit.
+    fn add_stalled(&mut self, stores: &[usize]) {
+        self.stalled += stores.len();
+        for store in stores {
+            self.load(*store).lent += 1;
+        }
+    }
+
+    /// Undoes [`Permits::add_stalled`].
+    fn remove_stalled(&mut self, stores: &[usize], permits: usize) {
+        self.stalled -= stores.len();
+        for store in stores {
+            self.load(*store).lent -= 1;
+            self.release_held_back(*store, permits);
+        }
+    }
+
     /// Undoes [`Permits::add_load`].
     fn remove_load(&mut self, stores: impl Iterator<Item = usize>, permits: usize) {
         for store in stores {
@@ -198,9 +224,12 @@ impl EngineState {
 
     /// Gives a coordination a permit, or queues it.
     pub(crate) fn request_permit(&mut self, core: &Core, key: SlotKey) {
+        let saga = self.table.get(key).and_then(|hop| hop.machine.request().root.as_ref());
+        let saga = saga.and_then(|saga| self.table.get(self.table.recorded(saga)?));
+        let is_hop_of_nested = saga.is_some_and(|it| it.is_nested && it.machine.awaits_response());
         // The first recovery may be waiting for a new dispatcher, which needs no locks.
         if let Some(entry) = self.table.get_mut(key)
-            && entry.is_nested
+            && (entry.is_nested || is_hop_of_nested)
             && (self.permits.admits || entry.machine.request().is_dispatcher())
         {
             entry.permit = Permit::None;
@@ -219,7 +248,7 @@ impl EngineState {
 
     /// The indexes of a request's stores. Empty while no store is slow, which is nearly always.
     fn slow_stores(&self, core: &Core, request: &CoordinationRequest) -> Vec<usize> {
-        if self.permits.lent == 0 { Vec::new() } else { indexes(core, request).collect() }
+        if self.permits.stalled == 0 { Vec::new() } else { indexes(core, request).collect() }
     }
 
     fn take_permit(&mut self, core: &Core, key: SlotKey) {
@@ -289,11 +318,9 @@ impl EngineState {
             }
             Permit::Lent(stores) => {
                 self.permits.lent -= 1;
-                for store in stores {
-                    self.permits.load(store).lent -= 1;
-                    self.permits.release_held_back(store, permits);
-                }
+                self.permits.remove_stalled(&stores, permits);
             }
+            Permit::Waiting(wait) => self.end_wait(core, key, &wait),
         }
         self.begin_next(core);
     }
@@ -301,6 +328,7 @@ impl EngineState {
     /// Starts queued coordinations while permits are available.
     fn begin_next(&mut self, core: &Core) {
         let permits = core.ports.options.concurrent_max;
+        self.resume_ready(core);
         while self.permits.admits && self.permits.running < permits {
             let Some(next) = self.permits.queue.pop_front() else { break };
             let Some(entry) = self.table.get(next).filter(|entry| entry.is_queued()) else {
@@ -342,7 +370,8 @@ impl EngineState {
     /// Lends out the permits of coordinations that are waiting for a store, if others need them.
     pub(crate) fn lend_permits(&mut self, core: &Core) {
         let permits = core.ports.options.concurrent_max;
-        if self.permits.running < permits || self.permits.queue.is_empty() {
+        let is_wanted = !self.permits.queue.is_empty() || self.permits.waiting.has_ready();
+        if self.permits.running < permits || !is_wanted {
             return;
         }
         let now = core.clock.now();
@@ -356,9 +385,7 @@ impl EngineState {
             .collect();
         for (key, awaited) in stuck {
             let Some(entry) = self.table.get_mut(key) else { continue };
-            for store in &awaited {
-                self.permits.load(*store).lent += 1;
-            }
+            self.permits.add_stalled(&awaited);
             self.permits.remove_load(indexes(core, entry.machine.request()), permits);
             entry.permit = Permit::Lent(awaited);
             self.permits.running -= 1;
