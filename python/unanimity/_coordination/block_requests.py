@@ -49,7 +49,6 @@ _GUARD_SECONDS_MIN = 2.0
 _DELIVERING = "unanimity.delivering/"
 # How long the release of a lock may take after those attempts.
 _RELEASE_SECONDS = 2.0
-_HOP_KEY = "unanimity.stop"
 _PRUNE_MIN = 64
 
 
@@ -146,13 +145,7 @@ async def _parking_check(
 
 
 async def _has_parked_hop(service: ServiceCore, saga: str) -> bool:
-    for letter in await service.dead_letters():
-        # The id of a hop begins with that of its saga, which may be shortened.
-        if letter.coordination_id.startswith(saga[:32]):
-            hop = await service._describe(letter.coordination_id)
-            if hop is not None and hop.metadata.get(_HOP_KEY, {}).get("coordination_id") == saga:
-                return True
-    return False
+    return any(letter.saga_id == saga for letter in await service.dead_letters())
 
 
 class Deliveries:

@@ -19,10 +19,9 @@ use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationT
 use crate::model::step::Work;
 use crate::model::trace::{event_trace, trace_entries};
 use crate::model::value::{Entry, Value};
-use crate::model::workflow::traceback::StepTraceback;
 use crate::protocol::choreography::Route;
 
-use super::slip::{Failure, Next, RoutingSlip, end_event};
+use super::slip::{Failure, NO_REASON, Next, RoutingSlip};
 use crate::engine::Found;
 use crate::engine::core::{Core, Message};
 use crate::engine::error::EngineError;
@@ -39,12 +38,21 @@ const BUSY: [&str; 4] = [
     "store.paused",
 ];
 
+/// The code of a compensation that an operator has abandoned. That of a parked one differs.
+const ABANDONED: &str = "transaction.resolved";
+
 /// A slip that this process is handling, with the reply that acknowledges it on the bus.
 struct Hop {
     slip: RoutingSlip,
     route: Route,
     operation: usize,
     reply: Reply<Handled>,
+}
+
+impl Hop {
+    fn operation_id(&self) -> String {
+        self.slip.request.operations[self.operation].id.clone()
+    }
 }
 
 fn failed(message: impl std::fmt::Display) -> Handled {
@@ -69,9 +77,16 @@ impl Core {
             Err(message) => return reply.send(failed(message)),
         };
         let hop = Hop { slip, route, operation, reply };
-        let id = request.id.clone();
-        let waiter = self.reply(move |core, result| core.hop_answered(hop, id, result));
-        self.submit(request, (None, None), waiter, false);
+        self.post_work(move |state, core| {
+            let RoutingSlip { request: saga, began_at, .. } = &hop.slip;
+            if core.has_all_hops() && state.is_other_saga(&saga.id, *began_at) {
+                // It would take the ids of the new saga's hops, and block its slips.
+                return hop.reply.send(Handled::Done);
+            }
+            let id = request.id.clone();
+            let waiter = core.reply(move |core, result| core.hop_answered(hop, id, result));
+            core.submit(request, (None, None), waiter, false);
+        });
     }
 
     /// Handles the initial response of the hop's coordination or, after waiting for it, the final
@@ -92,12 +107,20 @@ impl Core {
                 hop.reply.send(failed(outcome.message.unwrap_or_default()));
             }
             (OutcomeKind::Committed, TransactionState::Committed) => self.hop_done(hop, id),
-            (OutcomeKind::Aborted, TransactionState::Aborted) if hop.slip.work == Work::Execute => {
+            (OutcomeKind::Heuristic, _)
+                if hop.slip.work == Work::Compensate
+                    && outcome.code.as_deref() == Some(ABANDONED) =>
+            {
+                self.hop_done(hop, id);
+            }
+            (OutcomeKind::Aborted, TransactionState::Aborted) => {
                 self.hop_aborted(hop, id, outcome.message.unwrap_or_default());
             }
             // An invalid operation would fail on every attempt.
             (OutcomeKind::Refused, _) if hop.slip.work == Work::Execute => {
-                self.hop_failed(hop, outcome.message, None);
+                let operation = hop.operation_id();
+                let message = outcome.message.unwrap_or_else(|| NO_REASON.to_owned());
+                self.hop_failed(hop, Failure { operation, message, traceback: None });
             }
             // The bus redelivers the slip, which continues once an operator has redriven the parked
             // operation.
@@ -121,10 +144,8 @@ impl Core {
                 if stored.state == TransactionState::Aborted
                     || Bug::HopTurnsBackEarly.is_planted() =>
             {
-                let recorded = stored.outcome.and_then(|outcome| outcome.message);
-                let tracebacks = stored.steps.into_iter().flat_map(|step| step.tracebacks);
-                let traceback = tracebacks.rev().find(|it| it.work == Work::Execute);
-                core.hop_failed(hop, recorded.or(Some(message)), traceback);
+                let failure = Failure::of(hop.operation_id(), &stored);
+                core.hop_failed(hop, failure);
             }
             Ok(_) => hop.reply.send(failed(message)),
             Err(error) => hop.reply.send(failed(error)),
@@ -132,15 +153,12 @@ impl Core {
         self.describe(id, reply);
     }
 
-    fn hop_failed(
-        self: &Arc<Self>,
-        hop: Hop,
-        message: Option<String>,
-        traceback: Option<StepTraceback>,
-    ) {
-        let message = message.unwrap_or_else(|| "no reason given".to_owned());
-        let operation = hop.slip.request.operations[hop.operation].id.clone();
-        let next = hop.slip.clone().failed(Failure { operation, message, traceback });
+    fn hop_failed(self: &Arc<Self>, hop: Hop, failure: Failure) {
+        let next = match hop.slip.work {
+            Work::Execute => hop.slip.clone().failed(failure),
+            // Only an operator can abort a compensation, before it has begun.
+            Work::Compensate => hop.slip.clone().back(),
+        };
         self.forward(hop, next, None);
     }
 
@@ -156,7 +174,7 @@ impl Core {
                 Err(error) => return hop.reply.send(failed(error)),
             };
             let result = result.unwrap_or_default();
-            let operation = hop.slip.request.operations[hop.operation].id.clone();
+            let operation = hop.operation_id();
             let event = emitted(&hop, &operation, &result);
             let next = hop.slip.clone().done(&hop.route, &operation, result);
             core.forward(hop, next, Some(event));
@@ -166,11 +184,7 @@ impl Core {
 
     /// Publishes the next message, then acknowledges the slip.
     fn forward(self: &Arc<Self>, hop: Hop, next: Next, emitted: Option<BusEvent>) {
-        let following = match &next {
-            Next::Hop(slip) => slip.to_event(&hop.route),
-            Next::End(end) => end_event(&hop.slip, end),
-        };
-        let following = match following {
+        let following = match hop.slip.event_for(&next, &hop.route) {
             Ok(event) => event,
             Err(message) => return hop.reply.send(failed(message)),
         };
@@ -203,7 +217,7 @@ fn emitted(hop: &Hop, operation: &str, result: &Value) -> BusEvent {
     ];
     entries.extend(event_trace(&hop.slip.request.metadata));
     // Use the operation's index, because its name may contain the separator.
-    let event_id = format!("{id}/{}/emitted", hop.operation);
+    let event_id = hop.slip.message_id(format_args!("{}/emitted", hop.operation));
     BusEvent { id: event_id, kind, stream: id.to_string(), body: Value::Map(entries) }
 }
 
@@ -244,8 +258,19 @@ fn hop_id(saga: &CoordinationId, hop: &str, has_hash: bool) -> Result<Coordinati
     CoordinationId::new(&format!("{prefix}{tail}")).map_err(|error| error.to_string())
 }
 
+/// The id of the hop that executes or compensates the operation with this index.
+pub(super) fn id_of_hop(
+    saga: &CoordinationId,
+    operation: usize,
+    work: Work,
+    has_hash: bool,
+) -> Result<CoordinationId, String> {
+    let suffix = if work == Work::Compensate { "~undo" } else { "" };
+    hop_id(saga, &format!("~{operation}{suffix}"), has_hash)
+}
+
 /// Builds the request for the hop's coordination in this process's journal.
-fn hop_request(
+pub(super) fn hop_request(
     slip: &RoutingSlip,
     operation: usize,
     can_compensate: impl Fn(&Operation) -> bool,
@@ -267,8 +292,7 @@ fn hop_request(
         .collect();
     body.push(("operation_id".into(), hop.id.as_str().into()));
     let is_compensation = slip.work == Work::Compensate;
-    let suffix = if is_compensation { "~undo" } else { "" };
-    let id = hop_id(&saga.id, &format!("~{operation}{suffix}"), slip.hashes_hop_ids);
+    let id = id_of_hop(&saga.id, operation, slip.work, slip.hashes_hop_ids);
     let mut notes = vec![
         ("coordination_id".into(), saga.id.as_str().into()),
         ("results".into(), Value::Map(slip.results.clone())),

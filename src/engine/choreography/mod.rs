@@ -1,10 +1,11 @@
 //! Choreographed sagas: how this process handles the routing slips that travel between processes.
 //!
 //! `slip` converts slips to and from messages, and `hop` executes an operation and forwards the
-//! slip to the next store. This file subscribes to the bus. `protocol::choreography` is the state
-//! machine in the process that started the saga. Each hop is a coordination in this process's
-//! journal, so a slip that is delivered twice, or to another process with the same journal, gets
-//! the same result. Processes that share a store must therefore share a journal.
+//! slip to the next store. `whole` leads from a saga to its hops. This file subscribes to the
+//! bus. `protocol::choreography` is the state machine in the process that started the saga. Each
+//! hop is a coordination in this process's journal, so a slip that is delivered twice, or to
+//! another process with the same journal, gets the same result. Processes that share a store must
+//! therefore share a journal.
 //!
 //! A service whose journal is in a cluster has a private bus by default. It runs all hops itself,
 //! so it must have all stores of a saga to start or resume it.
@@ -14,6 +15,7 @@
 
 mod hop;
 mod slip;
+mod whole;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -27,11 +29,16 @@ use crate::events::{
     SubscriptionId,
 };
 use crate::journal::HistoryFilter;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::protocol::choreography::Route;
+use crate::model::time::Timestamp;
+use crate::protocol::choreography::{Route, is_first_attempt};
 
 pub(crate) use self::hop::operation_with_compensation;
-use self::slip::{ENDED, RoutingSlip};
+use self::slip::{ENDED, Next, RoutingSlip};
+pub(crate) use self::whole::is_choreographed;
+pub use self::whole::with_hops;
+pub(crate) use self::whole::{Hops, find_hops};
 use super::core::Core;
 use super::drive::EngineState;
 use super::table::SlotKey;
@@ -81,7 +88,11 @@ impl EventHandler for EndHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let Some(core) = self.0.upgrade() else { return };
         match slip::read_end(&delivery.event) {
-            Ok((id, end)) => core.post_work(move |state, core| state.route_ended(core, &id, end)),
+            Ok((id, began_at, end)) => core.post_work(move |state, core| {
+                if !state.is_other_saga(&id, began_at) {
+                    state.route_ended(core, &id, end);
+                }
+            }),
             Err(error) => {
                 tracing::warn!(
                     error,
@@ -149,7 +160,7 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));
     let stores = core.ports.stores.iter();
     let mut hops: Vec<SubscribeRequest> = stores
-        .filter(|(_, store, _)| store.missing_for(CoordinationType::SagaChoreography).is_none())
+        .filter(|(name, ..)| core.runs_hops_of(name))
         .map(|(name, ..)| {
             let kind = slip::kind_for(name);
             subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))))
@@ -223,44 +234,68 @@ async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, event: BusEvent) {
 impl EngineState {
     /// Sends a saga's first slip. The result goes to [`Self::route_ended`].
     pub(crate) fn send_slip(&mut self, core: &Core, key: SlotKey, attempt: u32) {
-        let (Some(entry), Some(bus)) = (self.table.get_mut(key), &core.ports.event_bus) else {
-            return;
-        };
+        let (Some(entry), Some(this)) = (self.table.get(key), core.this.upgrade()) else { return };
         if core.unreachable_hop(entry.machine.request()).is_some() {
             // The saga is handed over.
             return;
         }
-        if let Some(core) = core.this.upgrade() {
-            subscribe_to_hops(&core, bus);
+        let saga = Arc::clone(entry.machine.request());
+        let route = match Route::check(&saga, |_| true) {
+            Ok(route) => route,
+            Err(error) => return log_unsent(&saga.id, &error.to_string()),
+        };
+        let slip = RoutingSlip::first(saga, attempt, entry.begin_time());
+        let is_first = !entry.locks.is_resumed && is_first_attempt(attempt);
+        if is_first || !core.has_all_hops() {
+            return core.send_next(&slip, &Next::Hop(slip.clone()), &route);
         }
-        let slip = RoutingSlip::first(Arc::clone(entry.machine.request()), attempt);
-        let route = Route::check(&slip.request, |_| true).map_err(|error| error.to_string());
-        match route.and_then(|route| slip.to_event(&route)) {
-            Ok(event) => {
-                lock(&core.subscriptions.first_slips).unsent.push(event);
-                core.send_first_slips(bus);
-            }
-            Err(error) => {
-                tracing::error!(
-                    coordination = %entry.id(),
-                    error,
-                    "could not encode a saga's routing slip"
-                );
-            }
-        }
+        core.ports.runtime.spawn_boxed(async move {
+            // No process would forward the slip from a hop that an operator has skipped.
+            let next = match this.hops_of(&slip.request).await {
+                Ok(hops) if hops.has_skipped() => hops.catch_up(slip.clone(), &route),
+                _ => Next::Hop(slip.clone()),
+            };
+            this.send_next(&slip, &next, &route);
+        });
+    }
+
+    /// Whether a message is from an earlier saga with the id of one that this process drives.
+    fn is_other_saga(&self, id: &CoordinationId, began_at: Option<Timestamp>) -> bool {
+        let saga = self.table.recorded(id).and_then(|key| self.table.get(key));
+        saga.zip(began_at).is_some_and(|(saga, at)| saga.begin_time() != at)
     }
 }
 
+fn log_unsent(saga: &CoordinationId, error: &str) {
+    tracing::error!(coordination = %saga, error, "could not encode a saga's routing slip");
+}
+
 impl Core {
+    /// Sends a message on behalf of the saga's owner, once its outcome can be received.
+    fn send_next(&self, first: &RoutingSlip, next: &Next, route: &Route) {
+        let (Some(this), Some(bus)) = (self.this.upgrade(), &self.ports.event_bus) else { return };
+        subscribe_to_hops(&this, bus);
+        match first.event_for(next, route) {
+            Ok(event) => {
+                lock(&self.subscriptions.first_slips).unsent.push(event);
+                self.send_first_slips(bus);
+            }
+            Err(error) => log_unsent(&first.request.id, &error),
+        }
+    }
+
+    fn runs_hops_of(&self, store: &StoreName) -> bool {
+        let kind = CoordinationType::SagaChoreography;
+        self.ports.store(store).is_some_and(|store| store.missing_for(kind).is_none())
+    }
+
     /// Explains why this service's bus cannot take a choreographed saga to one of its stores.
     pub(crate) fn unreachable_hop(&self, request: &CoordinationRequest) -> Option<String> {
-        let kind = CoordinationType::SagaChoreography;
-        if request.kind != kind || !self.ports.event_bus.as_ref()?.is_private() {
+        if !is_choreographed(request) || !self.ports.event_bus.as_ref()?.is_private() {
             return None;
         }
-        let store = request.operations.iter().map(|it| &it.store).find(|name| {
-            self.ports.store(name).is_none_or(|store| store.missing_for(kind).is_some())
-        })?;
+        let store =
+            request.operations.iter().map(|it| &it.store).find(|it| !self.runs_hops_of(it))?;
         Some(format!(
             "this service has no store '{store}' with execute_operation(), and no event bus that \
              reaches other services; add the store, or pass every service the same \

@@ -1,16 +1,19 @@
 //! The bus messages of a choreographed saga: the routing slip and the final outcome.
 //!
 //! Invariants: a slip survives an encoding round trip unchanged. A hop's message id is stable
-//! within an attempt, so a bus that tracks ids drops duplicates. No message can cause a panic.
+//! within an attempt, so a bus that tracks ids drops duplicates. It differs from the ids of an
+//! earlier saga with the same id, which the bus may remember. No message can cause a panic.
 
 use std::sync::Arc;
 
 use crate::events::BusEvent;
+use crate::journal::StoredCoordination;
 use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepState, StepSummary, Work};
+use crate::model::time::Timestamp;
 use crate::model::value::{Entry, Value};
 use crate::model::workflow::traceback::{StepTraceback, TRACEBACK_KEY};
 use crate::protocol::RouteEnd;
@@ -18,6 +21,8 @@ use crate::protocol::choreography::Route;
 
 /// The type of the message that reports a saga's outcome.
 pub(super) const ENDED: &str = "unanimity.ended";
+
+const BEGAN_AT: &str = "began_at";
 
 /// The message type of the slips for a store.
 pub(super) fn kind_for(store: &StoreName) -> String {
@@ -28,6 +33,8 @@ pub(super) fn kind_for(store: &StoreName) -> String {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct RoutingSlip {
     pub(super) request: Arc<CoordinationRequest>,
+    /// The time in the saga's begin record. Version 0.4.0 drops it when it forwards a slip.
+    pub(super) began_at: Option<Timestamp>,
     /// The attempt number with which the slip was sent.
     pub(super) attempt: u32,
     /// The current position on the route.
@@ -51,6 +58,18 @@ pub(super) struct Failure {
     /// The latest traceback, with the number of its attempt.
     pub(super) traceback: Option<StepTraceback>,
 }
+
+impl Failure {
+    /// The failure that an aborted hop has recorded.
+    pub(super) fn of(operation: String, hop: &StoredCoordination) -> Self {
+        let message = hop.outcome.as_ref().and_then(|outcome| outcome.message.clone());
+        let mut tracebacks = hop.steps.iter().flat_map(|step| &step.tracebacks);
+        let traceback = tracebacks.rfind(|it| it.work == Work::Execute).cloned();
+        Self { operation, message: message.unwrap_or_else(|| NO_REASON.to_owned()), traceback }
+    }
+}
+
+pub(super) const NO_REASON: &str = "no reason given";
 
 /// The message that follows a hop.
 pub(super) enum Next {
@@ -76,9 +95,39 @@ fn number(body: &Value, key: &str) -> Result<u64, String> {
 
 impl RoutingSlip {
     /// A saga's first slip.
-    pub(super) fn first(request: Arc<CoordinationRequest>, attempt: u32) -> Self {
-        let (work, results) = (Work::Execute, Vec::new());
-        Self { request, attempt, position: 0, work, results, failure: None, hashes_hop_ids: true }
+    pub(super) fn first(
+        request: Arc<CoordinationRequest>,
+        attempt: u32,
+        began_at: Timestamp,
+    ) -> Self {
+        Self {
+            request,
+            began_at: Some(began_at),
+            attempt,
+            position: 0,
+            work: Work::Execute,
+            results: Vec::new(),
+            failure: None,
+            hashes_hop_ids: true,
+        }
+    }
+
+    /// The id of one of the saga's messages.
+    pub(super) fn message_id(&self, part: std::fmt::Arguments<'_>) -> String {
+        let id = &self.request.id;
+        self.began_at.map_or_else(|| format!("{id}/{part}"), |at| format!("{id}/{part}@{}", at.0))
+    }
+
+    fn begin_entry(&self) -> Entry {
+        entry(BEGAN_AT, self.began_at.map_or(Value::Null, |at| Value::Int(at.0)))
+    }
+
+    /// The message that follows this slip.
+    pub(super) fn event_for(&self, next: &Next, route: &Route) -> Result<BusEvent, String> {
+        match next {
+            Next::Hop(slip) => slip.to_event(route),
+            Next::End(end) => end_event(self, end),
+        }
     }
 
     /// The index of the current operation.
@@ -115,10 +164,11 @@ impl RoutingSlip {
             entry("failure", failure),
             entry("request", Value::Text(request.into())),
             entry("marks_stops", Value::Bool(self.hashes_hop_ids)),
+            self.begin_entry(),
         ]);
         let (attempt, position, work) = (self.attempt, self.position, self.work.as_str());
         Ok(BusEvent {
-            id: format!("{id}/{attempt}/{position}/{work}"),
+            id: self.message_id(format_args!("{attempt}/{position}/{work}")),
             kind,
             stream: id.to_string(),
             body,
@@ -142,6 +192,7 @@ impl RoutingSlip {
         };
         Ok(Self {
             request: Arc::new(request),
+            began_at: began_at(body),
             attempt: u32::try_from(number(body, "walk")?).map_err(|error| error.to_string())?,
             position: usize::try_from(number(body, "place")?).map_err(|error| error.to_string())?,
             work: match text(body, "work")?.as_str() {
@@ -211,6 +262,10 @@ impl RoutingSlip {
     }
 }
 
+fn began_at(body: &Value) -> Option<Timestamp> {
+    body.get(BEGAN_AT).and_then(Value::as_int).map(Timestamp)
+}
+
 fn results(body: &Value) -> Vec<Entry> {
     match body.get("results") {
         Some(Value::Map(results)) => results.clone(),
@@ -219,7 +274,7 @@ fn results(body: &Value) -> Vec<Entry> {
 }
 
 /// The event that reports a saga's outcome to the process that started it.
-pub(super) fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, String> {
+fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, String> {
     let id = &slip.request.id;
     let undone = end.undone.as_ref().map_or(Value::Null, |reason| {
         Value::Map(vec![
@@ -234,13 +289,16 @@ pub(super) fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, 
         entry("success", Value::Bool(end.undone.is_none())),
         entry("undone", undone),
         entry("steps", Value::Text(steps.into())),
+        slip.begin_entry(),
     ]);
-    let (id, stream) = (format!("{id}/{}/end", slip.attempt), id.to_string());
+    let (id, stream) = (slip.message_id(format_args!("{}/end", slip.attempt)), id.to_string());
     Ok(BusEvent { id, kind: ENDED.to_owned(), stream, body })
 }
 
-/// Parses a saga's final event into its id and outcome.
-pub(super) fn read_end(event: &BusEvent) -> Result<(CoordinationId, RouteEnd), String> {
+/// Parses a saga's final event into its id, the time of its begin, and its outcome.
+pub(super) fn read_end(
+    event: &BusEvent,
+) -> Result<(CoordinationId, Option<Timestamp>, RouteEnd), String> {
     let body = &event.body;
     let id = CoordinationId::new(&text(body, "coordination_id")?);
     let undone = match body.get("undone") {
@@ -250,5 +308,5 @@ pub(super) fn read_end(event: &BusEvent) -> Result<(CoordinationId, RouteEnd), S
         }
     };
     let steps = Decode::decode(&text(body, "steps")?).map_err(|error| error.to_string())?;
-    Ok((id.map_err(|error| error.to_string())?, RouteEnd { undone, steps }))
+    Ok((id.map_err(|error| error.to_string())?, began_at(body), RouteEnd { undone, steps }))
 }

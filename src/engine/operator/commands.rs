@@ -40,6 +40,7 @@ use crate::protocol::{Input, ProtocolError};
 
 use super::queries::found_result;
 use crate::engine::admission::intake::refuse;
+use crate::engine::choreography::is_choreographed;
 use crate::engine::core::{Core, Message, Submission};
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
@@ -50,7 +51,8 @@ use crate::engine::table::{Entry, SlotKey};
 use crate::engine::visibility::Lookup;
 use crate::engine::{Coordinator, Found, Waiter};
 
-const NOT_WAITING: &str = "it is not waiting for an operator; wait for it to finish, or abort it";
+pub(crate) const NOT_WAITING: &str =
+    "it is not waiting for an operator; wait for it to finish, or abort it";
 
 /// A command for one coordination.
 pub(crate) enum Command {
@@ -131,8 +133,14 @@ impl EngineState {
                 let Some(entry) = self.table.get(key) else { return };
                 let is_done =
                     matches!(command, Command::Abort { .. }) && entry.machine.is_aborting();
+                let request = entry.machine.request();
                 if entry.machine.run().is_some() {
                     core.command_run(id, command);
+                } else if is_choreographed(request)
+                    && let Command::Resolve { decision, reason, waiter } = command
+                {
+                    let saga = (Arc::clone(request), entry.begin_time());
+                    core.resolve_saga(saga, (decision, reason), waiter);
                 } else if entry.locks.is_reacquiring && !is_done && !Bug::LosesRedrive.is_planted()
                 {
                     // The state machine accepts no commands until it has reacquired its locks.
@@ -239,13 +247,9 @@ impl EngineState {
         } else {
             self.step(core, key, input);
         }
-        let outcome = Outcome {
-            kind: OutcomeKind::Aborted,
-            state: TransactionState::Aborted,
-            ..Outcome::refused(&reason.code, reason.message.clone(), request.operations.len())
-        };
+        let outcome = withdrawn_outcome(&request, &reason);
         core.ports.runtime.spawn_boxed(async move {
-            let recorded = this.record_withdrawal(&request, epoch, reason, outcome.clone()).await;
+            let recorded = this.record_withdrawal(&request, epoch, reason).await;
             let result = this.result_of(&request, outcome.clone(), began_at);
             if matches!(recorded, Ok(true)) {
                 Follower::respond_unstarted(callers, result.clone());
@@ -309,6 +313,11 @@ impl Core {
             if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {
                 return core.command_run(same_id, Command::Resolve { decision, reason, waiter });
             }
+            let is_open_saga = is_choreographed(&stored.request) && stored.completed_at.is_none();
+            if let Some(core) = this.upgrade().filter(|_| is_open_saga) {
+                let saga = (stored.request, stored.created_at);
+                return core.resolve_saga(saga, (decision, reason), waiter);
+            }
             let is_parked = stored.outcome.is_none() && stored.state == TransactionState::Failed;
             if stored.decision == Some(decision) && !is_parked {
                 return waiter.send(Ok(found_result(&stored)));
@@ -362,13 +371,13 @@ impl Core {
     }
 
     /// Returns false if a coordination has begun with the request's id.
-    async fn record_withdrawal(
+    pub(crate) async fn record_withdrawal(
         &self,
         request: &CoordinationRequest,
         epoch: u32,
         reason: Reason,
-        outcome: Outcome,
     ) -> Result<bool, EngineError> {
+        let outcome = withdrawn_outcome(request, &reason);
         let write = |record| {
             let append = Append::forced(request.id.clone(), epoch, self.clock.now(), record);
             answer_of(move |reply| self.post(Message::Send(append, reply)))
@@ -382,6 +391,14 @@ impl Core {
             write(Record::End { outcome, stores: Vec::new(), steps: Vec::new() }).await?;
         }
         Ok(is_withdrawn)
+    }
+}
+
+fn withdrawn_outcome(request: &CoordinationRequest, reason: &Reason) -> Outcome {
+    Outcome {
+        kind: OutcomeKind::Aborted,
+        state: TransactionState::Aborted,
+        ..Outcome::refused(&reason.code, reason.message.clone(), request.operations.len())
     }
 }
 

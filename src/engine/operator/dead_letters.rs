@@ -21,6 +21,7 @@ use crate::protocol::workflow::parked_in;
 
 use super::commands::Command;
 use crate::engine::Coordinator;
+use crate::engine::choreography::{Hops, find_hops, is_choreographed};
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
@@ -51,11 +52,15 @@ pub struct DeadLetter {
     pub parked_at: Timestamp,
     /// For a step of a workflow: its run, and the number of the call.
     pub call: Option<(CoordinationId, CallNumber)>,
+    /// For a step of a choreographed saga: that saga.
+    pub saga: Option<CoordinationId>,
 }
 
 impl DeadLetter {
     fn belongs_to(&self, id: &CoordinationId) -> bool {
-        self.coordination == *id || self.call.as_ref().is_some_and(|(run, _)| run == id)
+        self.coordination == *id
+            || self.saga.as_ref() == Some(id)
+            || self.call.as_ref().is_some_and(|(run, _)| run == id)
     }
 }
 
@@ -75,6 +80,7 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
             message: parked.message.clone(),
             parked_at: parked.at,
             call: Some((stored.request.id.clone(), parked.call)),
+            saga: None,
         }
     });
     let steps = parked.map(|(step, operation)| {
@@ -93,6 +99,7 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
             // `updated_at` may be later, because a change of owner also updates the coordination.
             parked_at: step.parked_at.unwrap_or(stored.updated_at),
             call: None,
+            saga: stored.request.root.clone(),
         }
     });
     steps.chain(calls)
@@ -170,7 +177,19 @@ pub fn dead_letters(
         let ids = run.into_iter().chain([id.clone()]).collect();
         let own =
             move |all: Letters| Ok(all?.into_iter().filter(|it| it.belongs_to(&id)).collect());
-        return journal.find_all(ids, with_letters(journal, reply.from_answer(own)));
+        let (reply, weak) =
+            (with_letters(journal, reply.from_answer(own)), Arc::downgrade(journal));
+        let or_hops = reply.after(move |found: Vec<StoredCoordination>, reply| {
+            match found.iter().find(|it| is_choreographed(&it.request)).zip(weak.upgrade()) {
+                Some((saga, journal)) => find_hops(
+                    &*journal,
+                    &saga.request,
+                    reply.from_answer(|hops: Result<Hops, _>| hops.map(Hops::into_open)),
+                ),
+                None => reply.send(Ok(found)),
+            }
+        });
+        return journal.find_all(ids, or_hops);
     }
     let mut part = in_parts(reply);
     let (of_steps, of_projections) = (part(), part());
@@ -223,7 +242,7 @@ impl EngineState {
         reply: EngineReply<bool>,
     ) {
         let mut ids: Vec<CoordinationId> = match coordination {
-            Some(id) => vec![id],
+            Some(id) => vec![self.parked_hop_or(&id)],
             None => {
                 let has_step = |entry: &&Entry| entry.machine.parked_step(&operation_id).is_some();
                 self.table.recorded_entries().filter(has_step).map(|it| it.id().clone()).collect()
@@ -232,7 +251,14 @@ impl EngineState {
         if ids.len() > 1 {
             return reply.send(Err(ambiguous(&operation_id, &ids)));
         }
+        let is_saga = |id: &CoordinationId| {
+            let entry = self.table.recorded(id).and_then(|key| self.table.get(key));
+            entry.is_some_and(|entry| is_choreographed(entry.machine.request()))
+        };
         match ids.pop() {
+            Some(id) if is_saga(&id) => {
+                core.redrive_elsewhere(&operation_id, (Some(&id), reason), reply);
+            }
             Some(id) => self.command(core, id, Command::Redrive { operation_id, reason, reply }),
             None => core.redrive_elsewhere(&operation_id, (None, reason), reply),
         }

@@ -23,6 +23,7 @@ use crate::protocol::operator::{self, Action, Command};
 
 use super::commands::cannot_resolve;
 use super::dead_letters::{choose, dead_letters};
+use crate::engine::choreography::{Hops, find_hops, is_choreographed};
 use crate::engine::error::EngineError;
 use crate::engine::projections::is_projection;
 use crate::engine::workflows::messages::{append_of, unavailable, unconfirmed};
@@ -41,13 +42,16 @@ pub fn execute(
     command: Command,
     reason: &str,
 ) -> Result<StoredCoordination, EngineError> {
-    let stored = find(journal, id)?;
+    let stored = match command {
+        Command::Abort => find(journal, id)?,
+        Command::Resolve(_) => find_for_resolving(journal, id)?,
+    };
     let reject = |reason: &str| match command {
         Command::Abort => EngineError::CannotAbort { id: id.to_string(), reason: reason.into() },
         Command::Resolve(_) => cannot_resolve(id, &reason),
     };
     match operator::decide(&stored, command, reason) {
-        Ok(Action::Nothing) => return Ok(stored),
+        Ok(Action::Nothing) => {}
         Ok(Action::Send(body)) => {
             if !send(journal, id, Text::default(), body)? {
                 return Err(reject("the run has finished in the meantime"));
@@ -102,7 +106,7 @@ pub fn preview(
     id: &CoordinationId,
     decision: Decision,
 ) -> Result<Vec<String>, EngineError> {
-    let stored = find(journal, id)?;
+    let stored = find_for_resolving(journal, id)?;
     let action = operator::decide(&stored, Command::Resolve(decision), "");
     let records = match action.map_err(|rejection| cannot_resolve(id, &rejection))? {
         Action::Nothing => Vec::new(),
@@ -210,6 +214,19 @@ pub(crate) fn find(
 ) -> Result<StoredCoordination, EngineError> {
     let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
     found.ok_or_else(|| EngineError::NotFound { id: id.to_string() })
+}
+
+/// Finds a coordination, or the open hop of a choreographed saga.
+fn find_for_resolving(
+    journal: &Arc<dyn Journal>,
+    id: &CoordinationId,
+) -> Result<StoredCoordination, EngineError> {
+    let stored = find(journal, id)?;
+    if !is_choreographed(&stored.request) {
+        return Ok(stored);
+    }
+    let hops: Hops = query(|reply| find_hops(&**journal, &stored.request, reply))?;
+    Ok(hops.into_open().pop().unwrap_or(stored))
 }
 
 pub(crate) fn query<T, E>(send: impl FnOnce(Reply<Result<T, E>>)) -> Result<T, E>

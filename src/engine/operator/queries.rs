@@ -20,6 +20,7 @@ use crate::protocol::{Effect, Input};
 
 use super::commands::not_resolvable;
 use super::offline::describe;
+use crate::engine::choreography::with_hops;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
@@ -352,7 +353,7 @@ impl EngineState {
         id: &CoordinationId,
         decision: Decision,
     ) -> Result<Option<Vec<String>>, EngineError> {
-        let entry = self.table.recorded(id).and_then(|key| self.table.get(key));
+        let entry = self.table.recorded(&self.parked_hop_or(id)).and_then(|it| self.table.get(it));
         let Some(entry) = entry.filter(|entry| entry.machine.run().is_none()) else {
             return Ok(None);
         };
@@ -388,7 +389,13 @@ impl Core {
 impl Coordinator {
     /// Looks up one coordination, running or finished.
     pub fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
-        self.core.describe(id, reply);
+        let journal = Arc::clone(&self.core.ports.journal);
+        let whole = reply.after(move |found: Option<Found>, reply| {
+            let Some(Found { stored, active }) = found else { return reply.send(Ok(None)) };
+            let found = move |it: Result<_, JournalError>| Ok(Some(Found { stored: it?, active }));
+            with_hops(&*journal, stored, reply.from_answer(found));
+        });
+        self.core.describe(id, whole);
     }
 
     /// The current result of a coordination, running or finished.

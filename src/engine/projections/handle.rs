@@ -268,6 +268,7 @@ fn letter_of(projection: Projection) -> Option<DeadLetter> {
         message: format!("event {}: {}", parked.position, parked.message),
         parked_at: parked.at,
         call: None,
+        saga: None,
     })
 }
 

@@ -196,11 +196,16 @@ impl CoordinationRequest {
     #[must_use]
     pub fn withdrawn(&self) -> Self {
         let mut withdrawn = self.with_operations(Vec::new());
-        (withdrawn.kind, withdrawn.root) = (CoordinationType::TwoPhaseCommit, None);
+        withdrawn.kind = CoordinationType::TwoPhaseCommit;
         withdrawn.consistency = ConsistencyLevel::Session;
         if let Value::Map(notes) = &mut withdrawn.metadata {
             notes.retain(|(key, _)| !is_internal_key(key.as_str()));
             notes.push((WITHDRAWN_KEY.into(), Value::Bool(true)));
+            // A hop remains a part of its saga.
+            notes.extend(self.root.iter().map(|saga| {
+                let hop = vec![("coordination_id".into(), saga.as_str().into())];
+                (super::request::HOP_KEY.into(), Value::Map(hop))
+            }));
         }
         withdrawn
     }

@@ -96,7 +96,8 @@ pub enum Rejection {
     Accepted,
     #[error(
         "only its steps decide a choreographed saga; start their services, or resolve a step \
-         that is parked"
+         that is parked. If a step's store does not exist, resolve the saga while a service is \
+         running"
     )]
     Choreographed,
     #[error(

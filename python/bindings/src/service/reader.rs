@@ -14,6 +14,7 @@ use unanimity::base::reply::Reply;
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
 use unanimity::engine::operator::offline;
+use unanimity::engine::with_hops;
 use unanimity::journal::runs::RunQuery;
 use unanimity::journal::streams::Streams;
 use unanimity::journal::{
@@ -138,7 +139,9 @@ impl JournalReader {
     fn describe(&self, py: Python<'_>, id: &str) -> PyResult<Option<Py<PyAny>>> {
         let Ok(id) = CoordinationId::new(id) else { return Ok(None) };
         let found = wait_for(py, |reply| self.journal.find(id, reply))?;
-        found.map(|stored| records::stored(py, &stored)).transpose()
+        let Some(stored) = found else { return Ok(None) };
+        let whole = wait_for(py, |reply| with_hops(&*self.journal, stored, reply))?;
+        records::stored(py, &whole).map(Some)
     }
 
     /// Reads the records of a workflow run, for `RunHistory`.

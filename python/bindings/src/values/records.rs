@@ -8,7 +8,7 @@ use unanimity::engine::RecoveryReport;
 use unanimity::engine::operator::dead_letters::DeadLetter;
 use unanimity::engine::operator::open_outcome;
 use unanimity::journal::{HistoryFilter, JournalStatus, StoredCoordination, Texts};
-use unanimity::model::ids::{InstanceId, StoreName};
+use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
 use unanimity::model::intervention::Intervention;
 use unanimity::model::outcome::{
     CoordinationResult, Decision, Outcome, OutcomeKind, StoreSummary, TransactionState,
@@ -101,6 +101,7 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     dict.set_item("timeout_seconds", request.timeout.as_secs_f64())?;
     dict.set_item("consistency_level", request.consistency.as_str())?;
     dict.set_item("metadata", from_value(py, &request.metadata)?)?;
+    dict.set_item("saga_id", request.root.as_ref().map(CoordinationId::as_str))?;
     dict.set_item("owner", stored.owner.as_str())?;
     dict.set_item("epoch", stored.epoch)?;
     dict.set_item("decision", stored.decision.map(Decision::as_str))?;
@@ -216,6 +217,7 @@ pub(crate) fn dead_letter(py: Python<'_>, letter: &DeadLetter) -> PyResult<Py<Py
     dict.set_item("attempts", letter.attempts)?;
     dict.set_item("error_message", &letter.message)?;
     dict.set_item("parked_at", letter.parked_at.0)?;
+    dict.set_item("saga_id", letter.saga.as_ref().map(CoordinationId::as_str))?;
     Ok(dict.into_any().unbind())
 }
 

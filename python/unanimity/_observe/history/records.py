@@ -128,6 +128,8 @@ class CoordinationRecord(Drawn):
         created_at: When the coordination began, in UTC.
         updated_at: When the coordination's latest entry was written to the journal, in UTC.
         completed_at: When the coordination finished, in UTC, or None if it has not finished.
+        saga_id: If the coordination is a step of a choreographed saga, the id of that saga.
+            Otherwise None.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -162,6 +164,7 @@ class CoordinationRecord(Drawn):
     created_at: datetime
     updated_at: datetime
     completed_at: datetime | None
+    saga_id: str | None = None
 
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> CoordinationRecord:

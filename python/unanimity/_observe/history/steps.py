@@ -104,7 +104,8 @@ class DeadLetter:
     `service.resolve`.
 
     `work` is "execute" if the step itself has failed, or "compensate" if its compensation has.
-    `attempts` is the number of times that the failed step or compensation was tried.
+    `attempts` is the number of times that the failed step or compensation was tried. If the step
+    belongs to a choreographed saga, `saga_id` is the id of that saga, and otherwise it is None.
 
     Examples:
         >>> service = memory_service(["stock"])
@@ -121,6 +122,7 @@ class DeadLetter:
     attempts: int
     error_message: str
     parked_at: datetime
+    saga_id: str | None = None
 
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> DeadLetter:
@@ -156,7 +158,7 @@ def chosen_letters(
         for letter in letters
         if store in (None, letter.store)
         and (message is None or message in letter.error_message)
-        and coordination_id in (None, letter.coordination_id)
+        and coordination_id in (None, letter.coordination_id, letter.saga_id)
     ]
     return matching[::-1]
 

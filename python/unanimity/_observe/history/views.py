@@ -78,6 +78,8 @@ def _facts(record: CoordinationRecord) -> list[tuple[str, object]]:
         ("timeout", f"{record.timeout_seconds:g} s, {record.consistency_level}"),
         ("owner", f"{record.owner}, epoch {record.epoch}"),
     ]
+    if record.saga_id is not None:
+        facts.insert(1, ("step of", record.saga_id))
     is_two_phase = record.coordination_type.value == "two_phase_commit"
     if is_two_phase and record.completed_at is None and not record.stores:
         facts.append(("stores", "only its process knows their responses until it has finished"))

@@ -130,7 +130,11 @@ class ServiceClient:
         # Older services do not accept these arguments.
         del most
         rows: list[dict[str, Any]] = self._call("dead_letters")
-        return [row for row in rows if coordination_id in (None, row["coordination_id"])]
+        return [
+            row
+            for row in rows
+            if coordination_id in (None, row["coordination_id"], row.get("saga_id"))
+        ]
 
     def locks(self) -> list[LockInfo]:
         """List the locks with their holders and waiters."""

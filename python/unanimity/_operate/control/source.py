@@ -259,10 +259,13 @@ class Source:
 def service_driving(
     reader: Reader, services: Callable[[], dict[str, Service]], id: str
 ) -> Service | None:
-    """Return the service that must get the commands for an open coordination, or a run's step."""
+    """Return the service that must get the commands for an open coordination, or for its step."""
     row = describe_or_step(reader, id)
     if row is None or row["completed_at"] is not None:
         return None
+    if row["coordination_type"] == "saga_choreography":
+        for letter in reader.dead_letters(None, id):
+            row = reader.describe(letter["coordination_id"]) or row
     return services().get(row["owner"])
 
 

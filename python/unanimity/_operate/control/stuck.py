@@ -163,6 +163,7 @@ def find_open_work(
     states = states_of(running)
     silent = live.keys() - running.keys()
     stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
+    stuck = _under_sagas(stuck, records, letters)
     limit = datetime.now(timezone.utc) - timedelta(seconds=after_seconds)
     stuck += [it for it in map(_retrying, asleep) if it.since < limit]
 
@@ -471,6 +472,21 @@ def _stuck(
                 yield found
 
 
+def _under_sagas(
+    stuck: list[Stuck], records: list[CoordinationRecord], letters: list[DeadLetter]
+) -> list[Stuck]:
+    """List a choreographed saga once: under its own id, with the trouble of its step."""
+    known = {record.coordination_id for record in records}
+    parts: list[CoordinationRecord | DeadLetter] = [*records, *letters]
+    sagas = {it.coordination_id: it.saga_id for it in parts if it.saga_id and it.saga_id in known}
+    explained = {sagas.get(it.coordination_id) for it in stuck}
+    return [
+        replace(it, coordination_id=sagas.get(it.coordination_id, it.coordination_id))
+        for it in stuck
+        if it.coordination_id not in explained
+    ]
+
+
 def _parked(letter: DeadLetter, record: CoordinationRecord | None, driver: str | None) -> Stuck:
     tries = f"{letter.attempts} times" if letter.attempts != 1 else "once"
     word = cause_of(letter)
@@ -625,6 +641,17 @@ def _classify(
             f"{decided}{note}",
             step,
             f"one of the stores {stores} has not acknowledged the decision",
+        )
+    if record.coordination_type is CoordinationType.SAGA_CHOREOGRAPHY:
+        resolve = command("resolve", record.coordination_id, "abort", reason="why")
+        step = (
+            f"check that each of the stores {stores} has a running service; if one of them will "
+            f"never have any, undo the earlier steps with `{resolve}`"
+        )
+        why = "it is waiting for its next step"
+        return replace(
+            stuck("waiting", why, step, f"a step on one of the stores {stores} is not running"),
+            next_for_all=step.replace(resolve, command("resolve", "ID", "abort", reason="why")),
         )
     # A live process aborts an undecided coordination on timeout, so this one may be decided.
     is_in_doubt = is_late and record.coordination_type is CoordinationType.TWO_PHASE_COMMIT

@@ -82,9 +82,8 @@ impl Choreography {
         let wait = self.backoff.delay(self.attempts);
         self.attempts += 1;
         self.send_again_at = now + wait;
-        // Each epoch has its own range of numbers, because the previous owner's slip may still be
-        // in flight.
-        let attempt = self.lifecycle.epoch().saturating_mul(1_000).saturating_add(self.attempts);
+        let first = self.lifecycle.epoch().saturating_mul(ATTEMPTS_PER_EPOCH);
+        let attempt = first.saturating_add(self.attempts);
         effects.push(Effect::SendSlip { attempt });
     }
 
@@ -217,6 +216,15 @@ impl Choreography {
             }
         }
     }
+}
+
+/// Each epoch has its own range of numbers, because the previous owner's slip may still be in
+/// flight.
+const ATTEMPTS_PER_EPOCH: u32 = 1_000;
+
+/// Whether this is the number of the first slip that an owner sends.
+pub fn is_first_attempt(attempt: u32) -> bool {
+    attempt % ATTEMPTS_PER_EPOCH == 1
 }
 
 /// The initial and maximum delay before the slip is resent while no outcome has arrived.
