@@ -66,6 +66,9 @@ pub enum EngineError {
         /// The cause and how to fix it.
         reason: String,
     },
+    /// The cluster did not confirm the removal of decisions.
+    #[error("could not remove the decisions of finished coordinations from the cluster: {0}")]
+    Cluster(#[from] crate::cluster::ClusterError),
     /// A bug in the engine.
     #[error("internal error, please report it: {message}")]
     Internal {

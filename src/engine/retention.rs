@@ -22,6 +22,8 @@
 //! after all of its stores have been cleared, or a year later. While any cluster member runs
 //! version 0.1.0, the cluster's journal cannot remove individual coordinations, so all are kept.
 
+mod decisions;
+
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,6 +32,7 @@ use futures_util::future::try_join_all;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
+use crate::consensus::Consensus;
 use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
 use crate::journal::{Append, HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
@@ -39,7 +42,9 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
+use crate::protocol::retention_schedule::Schedule;
 
+use self::decisions::Decisions;
 use super::clock::Clock;
 use super::core::{Core, Message};
 use super::error::{EngineError, EngineReply};
@@ -154,22 +159,34 @@ impl Core {
 
 /// Runs the rounds of retention until the engine is closed.
 pub(crate) async fn run(core: Weak<Core>) {
-    let Some(interval) = core.upgrade().map(|core| core.ports.options.retention_interval) else {
-        return;
-    };
+    let Some(live) = core.upgrade() else { return };
+    let (age, interval) = (live.ports.options.retention, live.ports.options.retention_interval);
+    let has_consensus = live.ports.consensus.is_some();
+    let stores = live.ports.stores.iter().map(|(name, ..)| name);
+    let mut schedule = Schedule::new(env!("CARGO_PKG_VERSION"), stores, age, interval);
+    drop(live);
     loop {
-        // Delay the first round, because startup is already busy.
-        tokio::time::sleep(interval).await;
-        let Some(live) = Core::running(&core) else { return };
-        let (age, has_consensus) = (live.ports.options.retention, live.ports.consensus.is_some());
-        let history = History::of(&live);
-        drop(live);
+        tokio::time::sleep(schedule.pause()).await;
+        let Some(history) = Core::running(&core).map(|it| History::of(&it)) else { return };
+        let key = schedule.key().to_owned();
+        let note = answer_of(|reply| history.journal.retention_note(key, reply)).await;
+        let known = note.as_ref().ok().and_then(Option::as_deref);
+        let (text, is_due) = schedule.advance(Clock::start().now(), known);
+        if note.is_ok() {
+            history.set_note(&schedule, text).await;
+        }
+        if !is_due {
+            continue;
+        }
         if let Some(age) = age {
             history.remove_old(age, interval).await;
         }
         // Even if nothing expires, an erasure or an operator may have removed coordinations.
         if has_consensus && let Err(error) = history.prune_decisions().await {
             tracing::warn!(%error, "could not delete old rows from consensus_log");
+        }
+        if Core::running(&core).is_some() {
+            history.set_note(&schedule, schedule.finished(Clock::start().now())).await;
         }
     }
 }
@@ -245,6 +262,7 @@ struct History {
     core: Weak<Core>,
     stores: Vec<NamedStore>,
     journal: Arc<dyn Journal>,
+    consensus: Option<Arc<dyn Consensus>>,
 }
 
 impl History {
@@ -253,7 +271,18 @@ impl History {
             core: Arc::downgrade(core),
             stores: core.ports.stores.clone(),
             journal: Arc::clone(&core.ports.journal),
+            consensus: core.ports.consensus.clone(),
         }
+    }
+
+    fn decisions(&self, is_optional: bool) -> Decisions<'_> {
+        Decisions { journal: &*self.journal, consensus: self.consensus.as_deref(), is_optional }
+    }
+
+    /// A failure only delays the next round.
+    async fn set_note(&self, schedule: &Schedule, text: String) {
+        let key = schedule.key().to_owned();
+        drop(answer_of(|reply| self.journal.set_retention_note(key, text, reply)).await);
     }
 
     /// Removes coordinations that finished more than `age` ago, first from the stores and then from
@@ -268,8 +297,8 @@ impl History {
         if let Err(error) = &cleared {
             tracing::warn!(
                 %error,
-                "could not delete the records of old coordinations from at least one store; the \
-                 coordinations stay in the journal until this succeeds"
+                "could not delete the records of old coordinations from a store or the cluster; \
+                 the coordinations stay in the journal until this succeeds"
             );
         }
         // Keep the coordinations that finished in the meantime.
@@ -299,6 +328,7 @@ impl History {
     ) -> Result<(), EngineError> {
         let (mut began_until, mut seen) = (until, HashSet::new());
         let (mut outcome, mut removal) = (Ok(()), Removal::default());
+        let mut decisions = self.decisions(policy.is_some_and(|it| it.is_on_demand));
         loop {
             if Core::running(&self.core).is_none() {
                 return Err(EngineError::Closed);
@@ -330,7 +360,11 @@ impl History {
                 // A part begins after its whole, so it is on the same page or an earlier one.
                 let requests = removable(&fresh, &cleared, until, is_on_demand, &mut removal);
                 let age = Clock::start().now().since(until) + longer;
-                removal.remove(&*self.journal, requests, age).await?;
+                decisions.remove(&mut removal, &fresh, requests, age).await?;
+                // The journal is about to remove these, although their stores were never cleared.
+                let mut orphaned = fresh;
+                orphaned.retain(|it| !is_on_demand && had_ended(it, until - ORPHANED_RETENTION));
+                decisions.forget(&orphaned).await?;
             }
             if is_last {
                 return outcome;
@@ -363,7 +397,8 @@ impl History {
             }
             try_join_all(writes).await?;
         }
-        let removed = removal.remove(journal, requests, Duration::ZERO).await?;
+        let (all, mut decisions) = (found.iter().collect::<Vec<_>>(), self.decisions(false));
+        let removed = decisions.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut kept = Vec::new();
         for some in found.chunks(PAGE).filter(|_| removed < found.len() as u64) {
             let ids: Vec<_> = some.iter().map(|stored| stored.request.id.clone()).collect();

@@ -110,6 +110,9 @@ impl Raise for EngineError {
                 let details = [("code", "request.cannot_project"), ("store", store.as_str())];
                 exception(py, "InvalidRequest", &message, &details)
             }
+            EngineError::Cluster(_) => {
+                exception(py, "NoQuorum", &message, &[("code", "consensus.no_quorum")])
+            }
             EngineError::CannotRedrive { .. } => {
                 let details = [("code", "request.cannot_redrive")];
                 exception(py, "InvalidRequest", &message, &details)

@@ -71,6 +71,7 @@ pub mod lock_table;
 pub mod operator;
 pub mod replica;
 pub mod restore;
+pub mod retention_schedule;
 pub mod retry;
 pub mod reused_id;
 pub mod saga;

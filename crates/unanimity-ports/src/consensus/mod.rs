@@ -1,12 +1,13 @@
 //! The interface to a consensus service, which stores the first decision for each coordination.
 //!
 //! With such a service, a decision is agreed there before the journal records it. An implementation
-//! has these duties: the first decision proposed for an id wins permanently. [`Proposal::Taken`]
-//! means that this exact decision is durable. A lost response is reported as "not taken" for a
-//! proposal, and as [`DecisionStatus::Unknown`] for a read, which the engine retries. Every method
-//! returns immediately.
+//! has these duties: the first decision proposed for an id wins until it is forgotten.
+//! [`Proposal::Taken`] means that this exact decision is durable. A lost response is reported as
+//! "not taken" for a proposal, and as [`DecisionStatus::Unknown`] for a read, which the engine
+//! retries. Every method returns immediately.
 
 use crate::base::reply::{Lost, Reply};
+use crate::cluster::ClusterError;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
@@ -68,5 +69,11 @@ pub trait Consensus: Send + Sync {
     /// Like [`Self::read`], with the [`BEGIN_KEY`] of the evidence if the service keeps that.
     fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
         self.read(id, reply.from_answer(|status| Verdict { status, begin: None }));
+    }
+
+    /// Removes the decisions that were proposed for exactly these begins, if the service can do so.
+    /// The coordinations must have finished.
+    fn forget(&self, _ended: Vec<(CoordinationId, Begin)>, reply: Reply<Result<(), ClusterError>>) {
+        reply.send(Ok(()));
     }
 }

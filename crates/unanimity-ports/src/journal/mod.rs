@@ -724,6 +724,16 @@ pub trait Journal: Send + Sync {
         reply: JournalReply<u64>,
     );
 
+    /// Reads a note of [`crate::protocol::retention_schedule`]. The result may be slightly stale.
+    fn retention_note(&self, _key: String, reply: JournalReply<Option<String>>) {
+        reply.send(Ok(None));
+    }
+
+    /// Replaces such a note. It need not survive a crash, and must not survive a restore.
+    fn set_retention_note(&self, _key: String, _text: String, reply: JournalReply<()>) {
+        reply.send(Ok(()));
+    }
+
     /// Whether [`Removable::WithIds`] is currently supported.
     fn removes_by_id(&self) -> bool {
         true

@@ -138,6 +138,20 @@ pub enum Command {
         /// Compared with the time of the end record.
         before: Timestamp,
     },
+    /// Deletes decisions whose coordinations were in a journal outside the cluster. Returns
+    /// [`Answer::Count`]. Requires [`Rules::RETENTION`].
+    ForgetDecisions {
+        /// Each id, with the `begin` that the decision's evidence must have.
+        decisions: Vec<(CoordinationId, String)>,
+    },
+    /// Replaces one of the notes in which services keep the schedule of retention. Returns
+    /// [`Answer::Done`]. Requires [`Rules::RETENTION`].
+    Note {
+        /// The note's key.
+        key: String,
+        /// Its new text.
+        text: String,
+    },
     /// Requests locks for one requester, all or none. Returns [`Answer::Granted`],
     /// [`Answer::Refused`] or [`Answer::Waits`]. In the last case, the result arrives as an effect.
     Acquire {

@@ -34,6 +34,7 @@ use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
+use crate::protocol::reused_id::BEGIN_KEY;
 
 /// The number of finished coordinations to keep. Each adds a few kilobytes to every snapshot.
 pub const FINISHED_MAX: usize = 20_000;
@@ -434,6 +435,26 @@ impl Ledger {
         count
     }
 
+    /// Deletes the decisions that were made for these begins, and returns their count. A decision
+    /// stays if the cluster's own journal has a coordination with its id.
+    pub(super) fn forget_decisions(
+        &mut self,
+        point: LogPoint,
+        decisions: &[(CoordinationId, String)],
+    ) -> u64 {
+        let mut count = 0;
+        for (id, begin) in decisions {
+            let is_of_begin = self.decision(id).is_some_and(|made| {
+                made.evidence.get(BEGIN_KEY).and_then(Value::as_text) == Some(begin)
+            });
+            if is_of_begin && self.coordination(id).is_none() {
+                self.remove(point, id);
+                count += 1;
+            }
+        }
+        count
+    }
+
     fn remove(&mut self, point: LogPoint, id: &CoordinationId) {
         self.evict(id);
         self.decisions.remove(id);
@@ -591,6 +612,7 @@ impl Replica {
         // The first entry needs them, and an upgrade would wait until every node has started.
         self.rules = self.rules.max(super::Rules::RESTORES);
         self.ledger.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
+        self.notes.clear();
     }
 
     /// The error of a failed archive read. From then on, the results of queries may be incomplete.

@@ -44,6 +44,7 @@ pub use locks::WAITS_MAX;
 pub use rules::{NewerRules, Rules};
 pub use sessions::PROPOSAL_NUMBER_RETENTION;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,6 +103,7 @@ pub struct Replica {
     rules: Rules,
     events: Events,
     arrival: Option<Arrival>,
+    notes: BTreeMap<String, String>,
     has_archive: bool,
 }
 
@@ -223,6 +225,13 @@ impl Replica {
             }
             Command::ForgetThese { ids, before } => {
                 Answer::Count(self.ledger.forget_these(point, ids, *before))
+            }
+            Command::ForgetDecisions { decisions } => {
+                Answer::Count(self.ledger.forget_decisions(point, decisions))
+            }
+            Command::Note { key, text } => {
+                self.notes.insert(key.clone(), text.clone());
+                Answer::Done
             }
             Command::Upgrade { rules } => {
                 self.rules = self.rules.max(*rules);
@@ -459,6 +468,11 @@ impl Replica {
         all.flat_map(|(instance, records)| records.values().map(move |record| (instance, record)))
     }
 
+    /// The text of a note.
+    pub fn note(&self, key: &str) -> Option<&str> {
+        self.notes.get(key).map(String::as_str)
+    }
+
     /// The processes that have a session.
     pub fn instances(&self) -> impl Iterator<Item = &InstanceId> {
         self.sessions.alive()
@@ -549,6 +563,7 @@ impl Replica {
             rules: self.rules,
             events,
             arrival: self.arrival.clone(),
+            notes: self.notes.clone(),
         };
         let bytes = if self.rules >= Rules::EVENTS {
             serde_json::to_vec(&Upgraded { state })
@@ -566,7 +581,7 @@ impl Replica {
         } else {
             serde_json::from_slice(bytes)?
         };
-        let State { applied, now, sessions, ledger, locks, rules, events, arrival } = state;
+        let State { applied, now, sessions, ledger, locks, rules, events, arrival, notes } = state;
         let ledger = Ledger::from_stored(ledger, applied.index);
         let events = Events::from_stored(events.unwrap_or_default(), applied.index);
         Ok(Self {
@@ -578,6 +593,7 @@ impl Replica {
             rules,
             events,
             arrival,
+            notes,
             has_archive: false,
         })
     }
@@ -600,6 +616,8 @@ struct State {
     events: Option<StoredEvents>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     arrival: Option<Arrival>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    notes: BTreeMap<String, String>,
 }
 
 /// The state of a cluster that uses [`Rules::EVENTS`]. The wrapper makes it unreadable for releases

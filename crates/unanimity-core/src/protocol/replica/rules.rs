@@ -38,8 +38,10 @@ impl Rules {
     pub const LOCK_BLOCKS: Self = Self(9);
     /// A request with packed lists of floats has the tombstone of its plain form.
     pub const PACKED_FLOATS: Self = Self(9);
+    /// Decisions can be removed without their coordinations, and a journal has notes.
+    pub const RETENTION: Self = Self(10);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::LOCK_BLOCKS;
+    pub const LATEST: Self = Self::RETENTION;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {

@@ -66,6 +66,25 @@ impl Feed {
 use LockMode::{Exclusive, Shared};
 
 #[test]
+fn a_decision_is_forgotten_only_for_its_own_begin() {
+    let mut feed = Feed::default();
+    let begin = |text: &str| Value::Map(vec![("begin".into(), Value::from(text))]);
+    let all = [("same", begin("j@1")), ("later", begin("j@2")), ("own", Value::Null)];
+    for (text, evidence) in all.clone() {
+        feed.put("a", Command::Decide { id: id(text), decision: Decision::Commit, evidence });
+    }
+    let stored = r#"[{"command":"note","key":"k","text":"v"},{"command":"forget_decisions",
+        "decisions":[["same","j@1"],["later","j@1"],["own","j@1"],["unknown","j@1"]]}]"#;
+    let commands: [Command; 2] = serde_json::from_str(stored).unwrap();
+    assert_eq!(commands.map(|it| feed.put("a", it)), [Answer::Done, Answer::Count(1)]);
+    let mut restored = Replica::restore(&feed.replica.snapshot()).unwrap();
+    assert_eq!(all.map(|(text, _)| restored.decision(&id(text)).is_some()), [false, true, true]);
+    assert_eq!(restored.note("k"), Some("v"));
+    restored.mark_restored(1);
+    assert_eq!(restored.note("k"), None);
+}
+
+#[test]
 fn the_first_decision_is_final_whether_proposed_or_recorded() {
     let mut feed = Feed::of(&["a"]);
     feed.put("a", append("x", 1, 1, begin("a", "x")));

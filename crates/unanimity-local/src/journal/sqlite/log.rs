@@ -271,7 +271,7 @@ pub(crate) fn set_cluster(connection: &Connection, cluster: &ClusterId) -> Resul
 
 /// An entry of `journal_meta`.
 #[derive(Clone, Copy)]
-pub(crate) struct Meta(&'static str);
+pub(crate) struct Meta<'a>(pub(crate) &'a str);
 
 /// Set if this file is a backup, whose open coordinations are still running elsewhere.
 pub(crate) const BACKUP: Meta = Meta("backup");
@@ -286,7 +286,7 @@ pub(crate) const MOVED_TO: Meta = Meta("moved_to");
 /// Set for a new journal or a rewritten file, whose free space has no data from deleted rows.
 pub(crate) const OVERWRITTEN: Meta = Meta("overwritten");
 
-impl Meta {
+impl Meta<'_> {
     pub(crate) fn get(self, connection: &Connection) -> Result<Option<String>> {
         let sql = "SELECT value FROM journal_meta WHERE key = ?1";
         Ok(connection.prepare_cached(sql)?.query_row([self.0], |row| row.get(0)).optional()?)

@@ -631,6 +631,16 @@ impl Journal for SqliteJournal {
         });
     }
 
+    fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
+        self.submit(reply, move |writer, reply| {
+            writer.query(reply, move |connection| log::Meta(&key).get(connection));
+        });
+    }
+
+    fn set_retention_note(&self, key: String, text: String, reply: JournalReply<()>) {
+        self.submit(reply, move |writer, reply| writer.set_note(key, text, reply));
+    }
+
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
         self.submit_projected(reply, move |writer, reply| {
             writer.query(reply, move |connection| {

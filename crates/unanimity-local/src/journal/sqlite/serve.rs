@@ -107,6 +107,15 @@ impl Writer {
         self.removals.push_back(Removal { cutoff, removable, removed: 0, at_most, reply });
     }
 
+    pub(crate) fn set_note(&mut self, key: String, text: String, reply: JournalReply<()>) {
+        let path = self.path.clone();
+        let set = move |tables: &mut Tables| {
+            let done = tables.attempt(|it| super::log::Meta(&key).set(&it.connection, &text));
+            reply.send(done.map_err(|error| error.at(&path)));
+        };
+        self.tables.submit(Task::Change(Box::new(set)), &self.queue);
+    }
+
     pub(crate) fn shrink(&mut self, reply: JournalReply<u64>) {
         let path = self.path.clone();
         let shrink = move |tables: &mut Tables| {

@@ -242,6 +242,8 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     );
     connection.batch_execute(&version).await?;
     connection.batch_execute(&mark_restored_sql()).await?;
+    let notes = "DELETE FROM journal_meta WHERE starts_with(key, $1)";
+    connection.query(notes, &[&crate::protocol::retention_schedule::KEY_PREFIX]).await?;
     let summary = summary(connection).await?;
     connection.commit().await?;
     Ok(summary)

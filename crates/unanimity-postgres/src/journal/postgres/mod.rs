@@ -440,6 +440,21 @@ impl Journal for PostgresJournal {
         self.inner.queue.submit(removal);
     }
 
+    fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
+        self.query(reply, async move |connection, _| {
+            let sql = "SELECT value FROM journal_meta WHERE key = $1";
+            table::first(&connection.query(sql, &[&key]).await?)
+        });
+    }
+
+    fn set_retention_note(&self, key: String, text: String, reply: JournalReply<()>) {
+        self.query(reply, async move |connection, _| {
+            let sql = "INSERT INTO journal_meta VALUES ($1, $2) \
+                       ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+            connection.query(sql, &[&key, &text]).await.map(drop)
+        });
+    }
+
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
         self.query(reply, async move |connection, _| {
             reader::count_ended(connection, Timestamptz(now() - age), &removable).await

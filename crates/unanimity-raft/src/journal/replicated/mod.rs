@@ -440,6 +440,19 @@ impl Journal for ReplicatedJournal {
         });
     }
 
+    fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
+        let mut note = None;
+        self.inner.log.read_local(&mut |replica| note = replica.note(&key).map(str::to_owned));
+        reply.send(Ok(note));
+    }
+
+    fn set_retention_note(&self, key: String, text: String, reply: JournalReply<()>) {
+        if self.inner.log.rules() < Rules::RETENTION || self.inner.is_shut() {
+            return reply.send(Ok(()));
+        }
+        self.inner.request(vec![Command::Note { key, text }], reply, |_| Ok(()));
+    }
+
     fn retain_some(
         &self,
         age: Duration,

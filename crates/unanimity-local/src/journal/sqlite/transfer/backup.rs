@@ -48,6 +48,8 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     for entry in [log::BACKUP, log::ORIGIN, log::COPIED, log::INTACT] {
         entry.remove(&transaction)?;
     }
+    let notes = "DELETE FROM journal_meta WHERE instr(key, ?1) = 1";
+    transaction.execute(notes, [crate::protocol::retention_schedule::KEY_PREFIX])?;
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, restored_position(last, clock::now()))?;
     let restore = clock::now().0;

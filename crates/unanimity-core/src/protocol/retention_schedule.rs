@@ -1,0 +1,174 @@
+//! Decides when a service runs a round of retention.
+//!
+//! A round is due once services have run for one interval in total, so that processes which are
+//! replaced more often than that still remove old data. They add up their time in a note in the
+//! journal. Each service clears only its own stores, so those with other stores have another note.
+//!
+//! Invariants: time during which no service ran does not count, and time during which several ran
+//! counts once. A restore deletes the notes, and a release ignores those of another, so an operator
+//! has a whole interval before anything is removed. A process that has itself run for an interval
+//! needs no note. Two processes may overwrite each other's note, which at worst repeats a round.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::StoreName;
+use crate::model::time::Timestamp;
+
+/// The start of every note's key.
+pub const KEY_PREFIX: &str = "retention ";
+
+const REPORTS_PER_INTERVAL: u32 = 20;
+const REPORT_PAUSE_MIN: Duration = Duration::from_millis(10);
+const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A round that has not finished is due again after this fraction of the interval.
+const RETRY_DIVISOR: u32 = 4;
+
+#[derive(Serialize, Deserialize)]
+struct Note {
+    release: String,
+    /// How long services have run since the last round.
+    total: Duration,
+    /// When the note was written, by its writer's clock.
+    at: Timestamp,
+}
+
+/// One service's view of the schedule.
+#[derive(Clone, Debug)]
+pub struct Schedule {
+    key: String,
+    release: &'static str,
+    interval: Duration,
+    /// How long this service has run since its own last round.
+    own: Duration,
+}
+
+impl Schedule {
+    /// The schedule of a service of this `release`, which removes what is older than `age`.
+    pub fn new<'a>(
+        release: &'static str,
+        stores: impl IntoIterator<Item = &'a StoreName>,
+        age: Option<Duration>,
+        interval: Duration,
+    ) -> Self {
+        let mut names: Vec<&str> = stores.into_iter().map(StoreName::as_str).collect();
+        names.sort_unstable();
+        let text = format!("{} {}", age.map_or(u128::MAX, |it| it.as_micros()), names.join("\0"));
+        // FNV-1a, because the key must be short, and the same in every process.
+        let digest = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |digest, byte| {
+            (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        });
+        Self { key: format!("{KEY_PREFIX}{digest:016x}"), release, interval, own: Duration::ZERO }
+    }
+
+    /// The key of the note.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// How long to wait before the next call of [`Self::advance`].
+    pub fn pause(&self) -> Duration {
+        let pause =
+            (self.interval / REPORTS_PER_INTERVAL).clamp(REPORT_PAUSE_MIN, REPORT_PAUSE_MAX);
+        pause.min(self.interval.saturating_sub(self.own))
+    }
+
+    /// Counts one pause. Returns the text that replaces `note`, and whether to run a round now.
+    pub fn advance(&mut self, now: Timestamp, note: Option<&str>) -> (String, bool) {
+        let pause = self.pause();
+        self.own += pause;
+        let note = note.and_then(|text| serde_json::from_str::<Note>(text).ok());
+        let note = note.filter(|it| it.release == self.release);
+        let total = note.map_or(pause, |it| it.total.saturating_add(pause.min(now.since(it.at))));
+        if total.max(self.own) < self.interval {
+            return (self.text(now, total), false);
+        }
+        self.own = Duration::ZERO;
+        (self.text(now, self.interval.saturating_sub(self.interval / RETRY_DIVISOR)), true)
+    }
+
+    /// The text of the note after a round has finished.
+    pub fn finished(&self, now: Timestamp) -> String {
+        self.text(now, Duration::ZERO)
+    }
+
+    fn text(&self, at: Timestamp, total: Duration) -> String {
+        let note = Note { release: self.release.to_owned(), total, at };
+        serde_json::to_string(&note).expect("a note always serializes to JSON")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    #[derive(Default)]
+    struct Deployment {
+        now: Timestamp,
+        note: Option<String>,
+        interrupts_rounds: bool,
+    }
+
+    impl Deployment {
+        /// Runs new services together for some minutes, and counts their rounds.
+        fn run(&mut self, release: &'static str, count: usize, minutes: u32) -> usize {
+            let mut services = vec![Schedule::new(release, [], Some(HOUR), HOUR); count];
+            let mut rounds = 0;
+            for _ in 0..minutes * 6 {
+                self.now = self.now + REPORT_PAUSE_MAX;
+                for service in &mut services {
+                    let (text, is_due) = service.advance(self.now, self.note.as_deref());
+                    let has_finished = is_due && !self.interrupts_rounds;
+                    self.note = Some(if has_finished { service.finished(self.now) } else { text });
+                    rounds += usize::from(is_due);
+                }
+            }
+            rounds
+        }
+    }
+
+    #[test]
+    fn short_lives_add_up_but_neither_pauses_nor_concurrent_services_do() {
+        for count in [1, 9] {
+            let mut deployment = Deployment::default();
+            let rounds = [25, 25, 9, 1, 59, 1].map(|minutes| {
+                deployment.now = deployment.now + HOUR * 24;
+                deployment.run("1", count, minutes)
+            });
+            assert_eq!(rounds, [0, 0, 0, 1, 0, 1]);
+        }
+    }
+
+    #[test]
+    fn another_release_begins_a_new_interval() {
+        let mut deployment = Deployment::default();
+        let rounds = [("1", 59), ("2", 59), ("2", 1)].map(|it| deployment.run(it.0, 1, it.1));
+        assert_eq!(rounds, [0, 0, 1]);
+    }
+
+    #[test]
+    fn an_interrupted_round_is_repeated_early() {
+        let mut deployment = Deployment { interrupts_rounds: true, ..Deployment::default() };
+        assert_eq!([30, 30, 14, 1].map(|minutes| deployment.run("1", 1, minutes)), [0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn a_service_that_runs_for_an_interval_needs_no_note() {
+        let mut schedule = Schedule::new("1", [], None, Duration::from_secs(1));
+        let due: Vec<_> = (1..=40).filter(|_| schedule.advance(Timestamp(0), None).1).collect();
+        assert_eq!(due, [20, 40]);
+    }
+
+    #[test]
+    fn the_note_of_format_1_is_read_by_services_with_the_same_stores() {
+        let [a, b] = ["a", "b"].map(|name| StoreName::new(name).unwrap());
+        let of = |stores: &[&StoreName]| Schedule::new("1", stores.iter().copied(), None, HOUR);
+        assert_eq!(of(&[&a, &b]).key(), of(&[&b, &a]).key());
+        assert_ne!(of(&[&a, &b]).key(), of(&[&a]).key());
+        let note = r#"{"release":"1","total":{"secs":3595,"nanos":0},"at":0}"#;
+        assert!(of(&[&a]).advance(Timestamp(0) + HOUR, Some(note)).1);
+    }
+}
