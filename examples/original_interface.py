@@ -68,9 +68,9 @@ class Store:
 
     compensable_operations = ("add",)
 
-    def __init__(self, store_name: str) -> None:
-        """Use the folder of this name."""
-        self.store_name, self.folder = store_name, Path(store_name)
+    def __init__(self, store_name: str, work: Path = Path()) -> None:
+        """Use the folder of this name in `work`."""
+        self.store_name, self.folder = store_name, work / store_name
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Stage the change."""

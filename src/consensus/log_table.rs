@@ -10,18 +10,18 @@ use tokio::runtime::Handle;
 
 use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
-use crate::cluster::ReplicatedLog;
-use crate::consensus::{Consensus, DecisionStatus, Proposal, Verdict};
+use crate::cluster::{ClusterError, ClusterView};
+use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal, Verdict};
 use crate::db::decision_table::{DecisionTable, Row, Then};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
 
 /// Wraps `consensus` so that its decisions are copied into the journal's `table`. If the service is
-/// a Raft node, `cluster` supplies their terms and indexes.
+/// a Raft cluster, `cluster` supplies their terms and indexes.
 pub fn with_consensus_log(
     consensus: Arc<dyn Consensus>,
-    cluster: Option<Arc<dyn ReplicatedLog>>,
+    cluster: Option<Arc<dyn ClusterView>>,
     table: Arc<dyn DecisionTable>,
     runtime: &Handle,
 ) -> Arc<dyn Consensus> {
@@ -39,7 +39,7 @@ struct Logged {
 }
 
 struct Rows {
-    cluster: Option<Arc<dyn ReplicatedLog>>,
+    cluster: Option<Arc<dyn ClusterView>>,
     table: Arc<dyn DecisionTable>,
 }
 
@@ -107,14 +107,15 @@ impl Consensus for Logged {
         });
         self.consensus.read_verdict(id, logged);
     }
+
+    fn forget(&self, ended: Vec<(CoordinationId, Begin)>, reply: Reply<Result<(), ClusterError>>) {
+        self.consensus.forget(ended, reply);
+    }
 }
 
 impl Rows {
     fn row(&self, id: &CoordinationId, decision: Decision, proposed: Option<&Value>) -> Row {
-        let mut made = None;
-        if let Some(cluster) = &self.cluster {
-            cluster.read_local(&mut |replica| made = replica.decision(id));
-        }
+        let made = self.cluster.as_ref().and_then(|cluster| cluster.known_decision(id));
         let made = made.as_deref();
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let evidence = made.map(|made| &made.evidence).or(proposed);

@@ -409,6 +409,13 @@ TABLE = (
         "host name.",
     ),
     Key(
+        "cluster_client",
+        _BOOL,
+        "Whether this process runs no node, and uses the nodes of other machines. It needs no "
+        "`node_id`, but the journal and the locks must be outside the cluster.",
+        False,
+    ),
+    Key(
         "cluster",
         _TEXT,
         "The name of the cluster. Nodes and data from a cluster with a different name are "
@@ -552,7 +559,9 @@ TABLE = (
     Key(
         "retention.retention_interval_seconds",
         _SECONDS,
-        "How often finished coordinations that are past their retention period are deleted.",
+        "How often finished coordinations that are past their retention period are deleted. The "
+        "time adds up across restarts of the services, and starts again after a restore or an "
+        "upgrade.",
         3_600,
     ),
 )

@@ -56,7 +56,8 @@ def node_id_of(config: CoordinationConfig) -> str:
             f"{origin}: consensus.cluster_nodes defines a cluster, but node_id is not set",
             hint=(
                 "specify which node this process runs: add a line such as `node_id: "
-                f'"{first}"` below `coordination_service:`, or set UNANIMITY_NODE_ID'
+                f'"{first}"` below `coordination_service:`, or set UNANIMITY_NODE_ID; on a '
+                "machine without a node, set `cluster_client: true`"
             ),
         )
     return found
@@ -75,14 +76,31 @@ def check_authentication(config: CoordinationConfig) -> None:
                     'add the line `secret: "${RAFT_SECRET}"` below `coordination_service:`, '
                     "and set that variable to the same value (at least 16 bytes) on every node; "
                     "or set tls, or `insecure: true` if everyone on the network is trusted to "
-                    "act as a node"
+                    f"act as a node{_loopback_remark(config)}"
                 ),
                 code="config.insecure",
             )
 
 
+def _loopback_remark(config: CoordinationConfig) -> str:
+    """Say so if this node would listen on a loopback address that its name resolves to."""
+    host = _hosts(config).get(known_node_id(config) or "", "localhost")
+    try:
+        address = socket.gethostbyname(host)
+    except (OSError, UnicodeError):
+        return ""
+    if config.listen is not None or _is_loopback(host) or not _is_loopback(address):
+        return ""
+    return (
+        f". {host} resolves to the loopback address {address}, so the node will then listen on "
+        "all addresses, unless you set `listen`"
+    )
+
+
 def data_dir_of(config: CoordinationConfig) -> str | None:
     """Return the data directory of this process's node, or None if it has none or it is unknown."""
+    if config.cluster_client:
+        return None
     given: str | None = config.data_dir
     if given is not None or not has_cluster(config):
         return None if is_memory(given) else given

@@ -169,9 +169,11 @@ def warn_of_local_journal(service: object, journal: str) -> None:
         )
 
 
-async def start_nodes(consensus: object, manager: object) -> None:
+async def start_nodes(consensus: object, manager: object, *, is_journal_given: bool) -> None:
     """Start a built-in node and wait until it has joined, then start a lock manager's node."""
     if isinstance(consensus, IConsensusService) and hasattr(consensus, "for_service"):
+        if not is_journal_given and native_node(consensus) is not None:
+            consensus._needs_node = True  # type: ignore[attr-defined]
         await consensus.start()  # type: ignore[attr-defined]
         await consensus._admitted()  # type: ignore[attr-defined]
     if isinstance(manager, IDistributedLockManager) and hasattr(manager, "raft"):

@@ -38,7 +38,9 @@ def consensus_of(
     consensus = config.consensus
     if not has_cluster(config):
         return None
-    this = node_id_of(config) if node_id is None else node_id
+    this = config.node_id if node_id is None else node_id
+    if this is None and not config.cluster_client:
+        this = node_id_of(config)
     check_authentication(config)
     from .._backends.consensus.raft import RaftConsensusService
 
@@ -57,6 +59,7 @@ def consensus_of(
         cluster=config.cluster,
         listen=config.listen,
         insecure=config.insecure,
+        client=config.cluster_client,
     )
 
 

@@ -373,7 +373,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             if self._endpoint is None:
                 # Open it first: the next steps may block, and readiness probes report the reason.
                 self._endpoint = self._open_endpoint()
-            await start_nodes(self.consensus, self.lock_manager)
+            await start_nodes(
+                self.consensus, self.lock_manager, is_journal_given=self._is_journal_given
+            )
             await self._choose_locks()
             self._begin_start()
         self._check_affinity()

@@ -263,4 +263,4 @@ async def _probe_locks(coordinator: Coordinator, name: str) -> list[Problem]:
 async def _probe_nodes(node: Any) -> list[Problem]:
     # The gauges report the problems of the service's own node.
     problems = problems_of_members(await node._status_of_all(PROBE_SECONDS))
-    return [it for it in problems if it.name != node.node_id]
+    return [it for it in problems if it.name != node.node_id or node.state == "client"]

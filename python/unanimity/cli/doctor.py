@@ -32,7 +32,7 @@ from .._views.text import text_table
 from .config import notes_on
 from .doctor_address import address_findings
 from .doctor_certificates import certificate_findings
-from .doctor_cluster import cluster_findings, quorum_findings
+from .doctor_cluster import cluster_findings, quorum_findings, zookeeper_findings
 from .doctor_file import file_findings
 from .doctor_servers import journal_findings
 from .doctor_stores import store_findings
@@ -77,6 +77,7 @@ def _findings(arguments: Namespace) -> Iterator[Finding]:
     yield from found
     yield from _health_findings(problems, {it.check for it in found if it.severity == "bad"})
     if config is not None:
+        yield from zookeeper_findings(config, problems)
         yield from (warning("durability", *found) for found in durability_warnings(config))
         yield from (note("configuration", text) for text in notes_on(config))
     yield from certificate_findings()

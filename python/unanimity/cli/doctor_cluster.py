@@ -15,7 +15,9 @@ from .._base.formatting import command
 from .._base.paths import is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of
+from .._coordination.builders import is_shared
 from .._exceptions import UnanimityError
+from .._observe.health import Problem
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
 from .raft import configured_status, default_arguments
@@ -41,6 +43,7 @@ def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
 
 def quorum_findings(status: dict[str, Any]) -> Iterator[Finding]:
     """Check the majority, as seen by one node, and the problems of the members."""
+    yield from _listening_findings(status["members"])
     voters = [one for one in status["members"] if one["role"] == "voter"]
     if status["trouble"] is not None:
         yield bad("quorum", str(status["trouble"]), "check the nodes named in this message")
@@ -76,6 +79,40 @@ def quorum_findings(status: dict[str, Any]) -> Iterator[Finding]:
         what = f"{one['id']} is {one['lag']} entries behind"
         yield warning(
             "quorum", what, "check that the node is running, and check its disk and network"
+        )
+
+
+def _listening_findings(members: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Show where each node listens. Earlier releases do not report that."""
+    for one in members:
+        if (address := one.get("listens")) is None:
+            continue
+        what = f"{one['id']} listens on {address}"
+        cut_off = [it["id"] for it in members if it.get("problem") and not _is_local(it["address"])]
+        if _is_local(address) and cut_off:
+            how = (
+                f"if {cut_off[0]} is on another machine, set listen to an address that it can reach"
+            )
+            yield warning("node", f"{what}, a loopback address", how)
+        else:
+            yield ok("node", what)
+
+
+def _is_local(address: str) -> bool:
+    return address.startswith(("127.", "[::1]:", "localhost:"))
+
+
+def zookeeper_findings(config: CoordinationConfig, problems: list[Problem]) -> Iterator[Finding]:
+    """Report that ZooKeeper has responded to its probe. A failure is among the `problems`."""
+    locks = config.lock_manager
+    is_used = is_shared(config) and locks.backend != "postgres"
+    if is_used and all(it.part != "lock_manager" for it in problems):
+        servers, root = locks.zookeeper.connection_string, locks.zookeeper.lock_root_path
+        session = locks.zookeeper.session_timeout_ms / 1000
+        yield ok(
+            "lock manager",
+            f"ZooKeeper responds at {servers}; the locks are in {root}, and the requested session "
+            f"timeout is {session:g} s",
         )
 
 

@@ -22,13 +22,16 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows_in
+from .._config import CoordinationConfig, config_of
+from .._config.node import data_dir_of, has_cluster, known_node_id
 from .._coordination.internals import Internals
 from .._coordination.protection.storage import Storage
 from .._engine import ERASURE_NOTE_KEY
+from .._exceptions import ConfigError, ConsensusError
 from .._observe.history.export import pages
 from .._observe.history.records import history_filter
 from .journal import existing_journal, open_journal
-from .output import UsageError, pairs, print_json, say, size
+from .output import UsageError, pairs, print_json, say, size, warn
 from .progress import Progress
 from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster
@@ -118,10 +121,17 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
         kept = old - reader.count_ended(age, False)
         if arguments.dry_run and kept:
             kept = _count_kept(reader, age, [stores.keys()])
-    if (stores or kept) and not arguments.dry_run:
-        call_service(
-            journal, stores, arguments.settings, lambda it: Internals(it).remove_finished(age)
-        )
+    config = arguments.settings
+    has_decisions = old > 0 and config is not None and has_cluster(config)
+    if (stores or kept or has_decisions) and not arguments.dry_run:
+        try:
+            call_service(
+                journal, stores, _for_cleanup(config), lambda it: Internals(it).remove_finished(age)
+            )
+        except (ConfigError, ConsensusError) as error:
+            if stores or kept:
+                raise
+            warn(f"the cluster keeps the decisions of the removed coordinations: {error}")
     with open_journal(journal) as reader:
         given_back = 0
         if not arguments.dry_run:
@@ -132,6 +142,15 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
             given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
         return _Removal(max(0, old - kept), kept, notes, reader.status(), given_back)
+
+
+def _for_cleanup(config: CoordinationConfig | None) -> CoordinationConfig | None:
+    """Make the command a client of the cluster, unless a node has its data on this machine."""
+    if config is None or not has_cluster(config):
+        return config
+    folder = data_dir_of(config) if known_node_id(config) is not None else None
+    has_node = folder is not None and is_in_cluster(folder)
+    return config if has_node else config_of(config, {"cluster_client": True})
 
 
 def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:

@@ -40,6 +40,9 @@ def node_verb(arguments: Namespace) -> int:
         raise ConfigError(
             f"{arguments.file} does not define a cluster; set consensus.cluster_nodes"
         )
+    if config.cluster_client:
+        raise ConfigError(f"{arguments.file} sets cluster_client, so it defines no node to run")
+    node._needs_node = True
     logging.basicConfig(
         stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s"
     )
@@ -54,6 +57,7 @@ async def _run(
     on_signals(loop, _SIGNALS, stopped.set)
     try:
         await node.start()
+        address = await _listening_address(node, address)
         with endpoint_of_node(node, config, ConsoleSite()) as endpoint:
             facts = {"node_id": node.node_id, "cluster": config.cluster, "listens": address}
             if as_json:
@@ -68,6 +72,12 @@ async def _run(
                 return await _wait_until_stopped(node, stopped)
     finally:
         await node.close()
+
+
+async def _listening_address(node: RaftConsensusService, configured: str) -> str:
+    """Return the configured address, unless the node had to choose a wildcard instead."""
+    bound: str = (await node.status())["listens"]
+    return bound if bound.startswith(("0.0.0.0:", "[::]:")) else configured
 
 
 async def _wait_until_stopped(node: RaftConsensusService, stopped: asyncio.Event) -> int:

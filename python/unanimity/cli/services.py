@@ -98,6 +98,7 @@ def call_service(
     **options: Any,
 ) -> _Answer:
     """Start a temporary service with the journal and the stores, and run `call` on it."""
+    from .._backends.consensus.commands import as_command
     from .._service import CoordinationService
     from .lock_advice import advising_on_locks
 
@@ -108,7 +109,8 @@ def call_service(
         ):
             return await call(service)
 
-    return asyncio.run(run())
+    with as_command():
+        return asyncio.run(run())
 
 
 def service_with(stores: Collection[str], services: list[ServiceClient]) -> ServiceClient:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 
+from .._backends.consensus.commands import as_command
 from .._coordination.internals import Internals
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
@@ -14,6 +15,11 @@ from .output import report
 
 def reset_tokens_verb(arguments: Namespace) -> int:
     """Reset the fencing tokens of the service's stores."""
+    with as_command():
+        return _reset_tokens(arguments)
+
+
+def _reset_tokens(arguments: Namespace) -> int:
     loaded = load_service(arguments.service)
     service: CoordinationService = async_of(loaded)
     if Internals(service).started is None and (host := Internals(service).workflows) is not None:

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
 use crate::base::sync::lock;
-use crate::cluster::{QuorumLost, ReplicaListener, ReplicatedLog};
+use crate::cluster::{QuorumLost, ReplicaListener};
 use crate::model::event::CoordinationEvent;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Effect, Replica};
@@ -26,10 +26,9 @@ struct ClusterListener {
 }
 
 impl Coordinator {
-    /// Starts publishing this cluster's partitions.
-    pub fn publish_partitions_of(&self, cluster: &dyn ReplicatedLog) {
-        let core = Arc::downgrade(&self.core);
-        cluster.listen(Arc::new(ClusterListener { core, published: Mutex::new(None) }));
+    /// Returns a listener that publishes the partitions that are reported to it.
+    pub fn partition_listener(&self) -> Arc<dyn ReplicaListener> {
+        Arc::new(ClusterListener { core: Arc::downgrade(&self.core), published: Mutex::new(None) })
     }
 }
 

@@ -43,8 +43,10 @@ async def test_one_command_runs_the_deployment_and_the_notebook_inspects_it() ->
             assert {it.name for it in (config.parent / "facts").iterdir()} == {*CHANGES, "stalled"}
             children = children_of(example.pid)
             shown = await run_notebook(config)
+            (submitted,) = (config.parent / "facts").glob("notebook-*")
         finally:
             example.terminate()
+    assert submitted.name in shown["submit"] and "committed" in shown["submit"]
     assert "3 nodes, leader 127.0.0.1" in shown["overview"]
     assert "unknown" not in shown["overview"]
     assert "open for" in shown["get_coordination_status"]

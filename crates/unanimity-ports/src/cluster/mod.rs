@@ -26,7 +26,9 @@ use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
-use crate::protocol::replica::{Answer, Command, Effect, MoveState, MoveStep, Replica, Rules};
+use crate::protocol::replica::{
+    Answer, Command, Effect, MoveState, MoveStep, Replica, Rules, StandingDecision,
+};
 
 /// The open coordinations that the journals of a process have given to engines, with their epochs.
 pub type Adoptions = Arc<Mutex<HashSet<(CoordinationId, u32)>>>;
@@ -114,6 +116,15 @@ pub trait ReplicaListener: Send + Sync {
     /// Reports whether this node can reach a majority (`None`) or not. A new listener is notified
     /// immediately if there is no majority. The same state may be reported more than once.
     fn quorum_changed(&self, _lost: Option<&QuorumLost>) {}
+}
+
+/// What a process knows about the cluster that makes its decisions, as a node or as a client.
+pub trait ClusterView: Send + Sync {
+    /// Adds a listener for [`ReplicaListener::quorum_changed`].
+    fn listen(&self, listener: Arc<dyn ReplicaListener>);
+
+    /// The decision for an id that this process has just proposed or read. Calls no other process.
+    fn known_decision(&self, id: &CoordinationId) -> Option<Arc<StandingDecision>>;
 }
 
 /// A cluster as seen by an outside process that is moving a journal into it.

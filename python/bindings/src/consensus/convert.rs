@@ -10,7 +10,7 @@ use unanimity::cluster::ClusterError;
 use unanimity::consensus::raft::transport::{
     PeerAddress, Secrets, Security, SetupError, TlsFiles, TransportCounts,
 };
-use unanimity::consensus::raft::{MemberStatus, RaftError, RaftStatus};
+use unanimity::consensus::raft::{AccessError, MemberStatus, RaftError, RaftStatus, Role};
 use unanimity::model::ids::{ClusterId, CoordinationId};
 use unanimity::model::outcome::Decision;
 use unanimity::protocol::replica::StandingDecision;
@@ -73,6 +73,42 @@ impl From<RaftError> for NodeError {
         };
         Self::new(class, code, error)
     }
+}
+
+/// What to do if a process needs a node, but is not the one that runs it.
+pub(super) const NEEDS_NODE_HINT: &str = "If the cluster stores the journal or the locks, only the \
+    process that runs a node can use it, so a web server can have only one worker, and cannot \
+    reload gracefully. To run several workers, keep the journal in PostgreSQL (set `journal`, see \
+    `unanimity move`) and the locks there or in ZooKeeper; or give each process a separate \
+    node_id, port and data_dir";
+
+impl From<AccessError> for NodeError {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Setup(error) => error.into(),
+            AccessError::Raft(error) => error.into(),
+            AccessError::Taken(error) => {
+                let error = Self::from(*error);
+                let message = format!(
+                    "{}. Another process, such as a web worker, already runs this node. \
+                     {NEEDS_NODE_HINT}",
+                    error.message
+                );
+                Self { message, ..error }
+            }
+            AccessError::Refused { .. } => Self::new("ConsensusError", "consensus.refused", error),
+        }
+    }
+}
+
+pub(super) fn role(py: Python<'_>, name: &str) -> PyResult<Role> {
+    Ok(match name {
+        "node" => Role::Node,
+        "worker" => Role::Worker,
+        "command" => Role::Command,
+        "client" => Role::Client,
+        other => return Err(errors::config(py, format!("unknown role {other:?}"))),
+    })
 }
 
 impl From<SetupError> for NodeError {
@@ -181,6 +217,7 @@ pub(super) fn status(
     dict.set_item("last_applied", status.last_applied)?;
     dict.set_item("members", members(py, &status.members)?)?;
     dict.set_item("trouble", &status.trouble)?;
+    dict.set_item("listens", &status.listens)?;
     if let Some(counts) = counts {
         dict.set_item("connections", counts.connections)?;
         dict.set_item("refused", counts.refused)?;

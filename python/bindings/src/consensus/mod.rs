@@ -2,7 +2,7 @@
 //!
 //! `convert` converts values, `node` opens and closes the node, and `backup` saves and restores a
 //! cluster's state. Invariants: every method returns immediately, and delivers its result through a
-//! future. A node inherited by a forked child cannot be used.
+//! future. A forked child can use an inherited node only if its parent had not started it.
 
 pub(crate) mod backup;
 mod client;
@@ -10,18 +10,18 @@ mod convert;
 mod node;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::base::reply::Reply;
 use unanimity::base::tasks::SpawnBoxed;
-use unanimity::cluster::{self, ClusterError, ReplicatedLog};
+use unanimity::cluster::{ClusterError, ReplicatedLog};
 use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
-use unanimity::consensus::raft::{self, Change, RaftOptions, RaftStatus};
+use unanimity::consensus::raft::{self, Change, ClusterAccess, RaftOptions, RaftStatus};
 use unanimity::observe::metrics::Sample;
-use unanimity::protocol::replica::{Answer, Command, StandingDecision};
+use unanimity::protocol::replica::StandingDecision;
 
 use crate::errors;
 use crate::errors::Raise;
@@ -35,19 +35,21 @@ use crate::values::convert::value_or;
 pub(crate) use client::RaftClient;
 use convert::NodeError;
 pub(crate) use node::Node;
-use node::Running;
+
+type Outcome = Result<Option<Arc<StandingDecision>>, ClusterError>;
 
 /// A cluster node. It may be used from any event loop.
 #[pyclass(frozen)]
 pub(crate) struct RaftNode {
     node: Arc<Node>,
-    forks: u64,
-    pid: u32,
+    /// The fork count and the id of the process that has started it.
+    owner: OnceLock<(u64, u32)>,
 }
 
 #[pymethods]
 impl RaftNode {
-    /// `names` is the cluster name and node id. `times` is the election timeout and heartbeat
+    /// `names` is the cluster name and the node id, which is empty for a client.
+    /// `times` is the election timeout and heartbeat
     /// interval, in milliseconds. `security` is the TLS files, a secret, a secret file, and whether
     /// the node may run without any of them.
     #[new]
@@ -63,9 +65,9 @@ impl RaftNode {
         listen: Option<&str>,
     ) -> PyResult<Self> {
         let nodes = convert::addresses(py, &cluster_nodes)?;
-        let own = nodes.iter().find(|node| node.id == names.1).cloned();
+        let own = nodes.iter().find(|node| node.id == names.1 || names.1.is_empty()).cloned();
         let own = own.ok_or_else(|| errors::config(py, "node_id is not in cluster_nodes"))?;
-        let mut raft = RaftOptions::new(convert::cluster(py, &names.0)?, &own.id, nodes);
+        let mut raft = RaftOptions::new(convert::cluster(py, &names.0)?, &names.1, nodes);
         raft.election_timeout = Duration::from_millis(times.0);
         raft.heartbeat_interval = Duration::from_millis(times.1);
         raft.log_compaction_threshold = log_compaction_threshold;
@@ -75,22 +77,35 @@ impl RaftNode {
         transport.listen = listen.map(|listen| convert::host_port(py, listen)).transpose()?;
         // The leader must reconnect to a restarted node before that node starts an election.
         transport.reconnect_max = raft.heartbeat_interval.min(transport.reconnect_max);
-        let (forks, pid) = (runtime::forks(), std::process::id());
-        Ok(Self { node: Arc::new(Node::new(raft, transport)), forks, pid })
+        Ok(Self { node: Arc::new(Node::new(raft, transport)), owner: OnceLock::new() })
     }
 
-    /// Opens the log and starts the node on a separate thread, then completes the future.
-    fn start(&self, py: Python<'_>, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
+    /// Starts the node or a client on a separate thread, then completes the future.
+    fn start(
+        &self,
+        py: Python<'_>,
+        bridge: &Bound<'_, Bridge>,
+        future: Py<PyAny>,
+        role: &str,
+    ) -> PyResult<()> {
         self.check_process(py)?;
+        let role = convert::role(py, role)?;
+        self.owner.get_or_init(|| (runtime::forks(), std::process::id()));
         runtime::keep_node(&self.node);
         let (node, runtime) = (Arc::clone(&self.node), runtime::handle(None)?);
-        spawn_completing("unanimity-start", bridge, future, move || node.start(&runtime))
+        spawn_completing("unanimity-start", bridge, future, move || node.start(&runtime, role))
     }
 
     /// Whether the node has been started and not closed.
     fn is_running(&self, py: Python<'_>) -> PyResult<bool> {
         self.check_process(py)?;
         Ok(self.node.is_running())
+    }
+
+    /// Whether this process sends its calls to the nodes of other processes.
+    fn is_client(&self, py: Python<'_>) -> PyResult<bool> {
+        self.check_process(py)?;
+        Ok(self.node.running().is_ok_and(|it| it.is_client()))
     }
 
     /// Closes the node on a separate thread, then completes the future.
@@ -105,18 +120,19 @@ impl RaftNode {
     }
 
     /// Completes the future once this node is a member, or immediately if no cluster has formed
-    /// without it.
+    /// without it. With `needs_node`, it fails if this process is or would become a client.
     fn admitted(
         &self,
         py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
+        needs_node: bool,
     ) -> PyResult<()> {
+        if needs_node {
+            self.local(py)?;
+        }
         let running = self.running(py)?;
-        let call = async move {
-            running.node.admitted().await;
-            Ok::<_, NodeError>(())
-        };
+        let call = async move { running.admit(needs_node).await };
         spawn_to_future(bridge, future, call, none)
     }
 
@@ -130,15 +146,14 @@ impl RaftNode {
         evidence: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
         let py = evidence.py();
-        let log = self.log(py)?;
+        let running = self.running(py)?;
         let id = convert::id(id)?;
         let decision = convert::decision(decision)?;
         let evidence = value_or(evidence, "evidence", |it| errors::invalid(py, it))?;
         let shared = Arc::clone(&bridge.get().shared);
-        let reply = Reply::new(move |answer: Result<Vec<Answer>, ClusterError>| {
+        let reply = Reply::new(move |answer: Outcome| {
             let is_final = match answer {
-                Ok(answers) => Ok(matches!(answers.first(), Some(Answer::Standing(standing))
-                    if standing.decision == decision)),
+                Ok(standing) => Ok(standing.is_some_and(|it| it.decision == decision)),
                 // The contract requires false for a proposal that gets no majority or no response.
                 Err(
                     ClusterError::NoQuorum { .. }
@@ -149,7 +164,7 @@ impl RaftNode {
             };
             shared.complete(future, made(is_final, plain::<bool>));
         });
-        log.propose(vec![Command::Decide { id, decision, evidence }], reply);
+        running.decide(id, decision, evidence, reply);
         Ok(())
     }
 
@@ -161,19 +176,21 @@ impl RaftNode {
         future: Py<PyAny>,
         id: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let log = self.log(py)?;
+        let running = self.running(py)?;
         let id = convert::id(id)?;
         let shared = Arc::clone(&bridge.get().shared);
-        log.read(Box::new(move |replica| {
-            let found =
-                cluster::query(replica, |replica| replica.decision(&id)).map_err(NodeError::from);
-            shared.complete(
-                future,
-                made(found, |py, standing: Option<Arc<StandingDecision>>| {
-                    standing.map_or_else(|| Ok(py.None()), |one| convert::standing(py, &one))
-                }),
-            );
-        }));
+        running.decision(
+            id,
+            Reply::new(move |found: Outcome| {
+                let found = found.map_err(NodeError::from);
+                shared.complete(
+                    future,
+                    made(found, |py, standing: Option<Arc<StandingDecision>>| {
+                        standing.map_or_else(|| Ok(py.None()), |one| convert::standing(py, &one))
+                    }),
+                );
+            }),
+        );
         Ok(())
     }
 
@@ -220,7 +237,8 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let call = async move {
-            running.node.status().await.map(|it| (it, Some(running.network.counts())))
+            let counts = running.local().map(|it| it.network.counts());
+            Ok::<_, NodeError>((running.status().await, counts))
         };
         spawn_to_future(bridge, future, call, |py, (it, counts)| convert::status(py, &it, counts))
     }
@@ -230,7 +248,7 @@ impl RaftNode {
     fn facts(&self, py: Python<'_>) -> PyResult<convert::Facts> {
         self.check_process(py)?;
         Ok(match self.node.running() {
-            Ok(running) => convert::facts(running.node.status_now()),
+            Ok(running) => convert::facts(running.status_now()),
             Err(_) => {
                 let state = if self.node.is_closed() { "shutdown" } else { "follower" };
                 (0, None, 0, 0, state.to_owned(), None)
@@ -241,10 +259,10 @@ impl RaftNode {
     /// The node's metrics, which are empty unless it is running. May be called from any thread.
     fn numbers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let mut samples = Vec::new();
-        if self.forks == runtime::forks()
+        if self.parent().is_none()
             && let Ok(running) = self.node.running()
         {
-            metric_values::of_node(&running.node.status_now(), &mut samples);
+            metric_values::of_node(&running.status_now(), &mut samples);
             metric_values::of_certificates(&mut samples);
         }
         metric_values::to_python(py, &samples)
@@ -252,7 +270,7 @@ impl RaftNode {
 
     /// The alert rule inputs for a node that has no service.
     fn read_alerts<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let status = self.running(py)?.node.status_now();
+        let status = self.running(py)?.status_now();
         let dict = alert_inputs::node_reading(py, &members_gone(&status))?;
         let lost = status.trouble.is_some().then(|| (&status.node_id, status.unreachable()));
         dict.set_item("lost_majority", lost)?;
@@ -263,7 +281,7 @@ impl RaftNode {
     fn recent_decisions(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         match self.node.running() {
-            Ok(running) => convert::recent(py, &running.node.status_now()),
+            Ok(running) => convert::recent(py, &running.status_now()),
             Err(_) => Ok(PyList::empty(py).into_any().unbind()),
         }
     }
@@ -271,18 +289,29 @@ impl RaftNode {
 
 impl RaftNode {
     fn check_process(&self, py: Python<'_>) -> PyResult<()> {
-        if self.forks == runtime::forks() {
-            return Ok(());
-        }
-        runtime::check_process(py, "this node", self.pid)
+        self.parent().map_or(Ok(()), |pid| runtime::check_process(py, "this node", pid))
+    }
+
+    /// The process that has started the node, if this one was forked from it afterwards.
+    fn parent(&self) -> Option<u32> {
+        self.owner.get().filter(|(forks, _)| *forks != runtime::forks()).map(|(_, pid)| *pid)
+    }
+
+    /// The node in this process.
+    fn local(&self, py: Python<'_>) -> PyResult<Arc<raft::RaftNode>> {
+        let node = self.running(py)?.local().map(|it| Arc::clone(&it.node));
+        node.ok_or_else(|| {
+            let hint = convert::NEEDS_NODE_HINT;
+            errors::config(py, format!("this process is only a client of the cluster. {hint}"))
+        })
     }
 
     /// The replicated log, for locks and journals.
     pub(crate) fn log(&self, py: Python<'_>) -> PyResult<Arc<dyn ReplicatedLog>> {
-        Ok(Arc::clone(&self.running(py)?.node) as _)
+        Ok(self.local(py)? as _)
     }
 
-    fn running(&self, py: Python<'_>) -> PyResult<Arc<Running>> {
+    fn running(&self, py: Python<'_>) -> PyResult<Arc<ClusterAccess>> {
         self.check_process(py)?;
         self.node.running().map_err(|error| error.raised(py))
     }
@@ -294,8 +323,8 @@ impl RaftNode {
         future: Py<PyAny>,
         change: Change,
     ) -> PyResult<()> {
-        let running = self.running(py)?;
-        let call = async move { running.change(change).await };
+        let node = self.local(py)?;
+        let call = async move { node::change(&node, change).await };
         spawn_to_future(bridge, future, call, none)
     }
 }
@@ -329,16 +358,16 @@ fn spawn_completing(
     })
 }
 
-/// The running node, if `object` is one of this package's nodes.
-pub(crate) fn own_node(object: &Bound<'_, PyAny>) -> PyResult<Option<Arc<raft::RaftNode>>> {
+/// The running node or client, if `object` is one of this package's nodes.
+pub(crate) fn access_of(object: &Bound<'_, PyAny>) -> PyResult<Option<Arc<ClusterAccess>>> {
     let Ok(own_node) = object.cast::<RaftNode>() else { return Ok(None) };
-    Ok(Some(Arc::clone(&own_node.get().running(object.py())?.node)))
+    own_node.get().running(object.py()).map(Some)
 }
 
 /// Returns the source of metrics for one of this package's nodes, or `None` for a user's service.
 pub(crate) fn source_of(object: Option<&Bound<'_, PyAny>>) -> Option<Box<dyn NodeSource>> {
     let own_node = object?.cast::<RaftNode>().ok()?.get();
-    Some(Box::new(StatusReader { node: Arc::clone(&own_node.node), pid: own_node.pid }))
+    Some(Box::new(StatusReader { node: Arc::clone(&own_node.node), pid: std::process::id() }))
 }
 
 struct StatusReader {
@@ -350,7 +379,7 @@ impl StatusReader {
     /// `None` while the node is not running.
     fn status(&self) -> Option<RaftStatus> {
         let running = (self.pid == std::process::id()).then(|| self.node.running().ok())??;
-        Some(running.node.status_now())
+        Some(running.status_now())
     }
 }
 

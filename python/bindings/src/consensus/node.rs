@@ -1,4 +1,4 @@
-//! Opens and closes a node on the package's runtime.
+//! Opens and closes a node, or the client that stands in for it, on the package's runtime.
 //!
 //! Invariants: the node is opened once, and concurrent callers wait for that. After a failure, it
 //! can be opened again. A closed node stays closed, and its port and data directory are released.
@@ -8,23 +8,17 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use unanimity::base::sync::lock;
-use unanimity::consensus::raft::transport::{Network, TransportOptions};
-use unanimity::consensus::raft::{Change, RaftError, RaftNode, RaftOptions};
+use unanimity::consensus::raft::transport::TransportOptions;
+use unanimity::consensus::raft::{Change, ClusterAccess, RaftError, RaftNode, RaftOptions, Role};
 
 use super::convert::NodeError;
 
 /// How long interpreter shutdown waits for a node to leave its cluster.
 const EXIT_WAIT: Duration = Duration::from_secs(2);
 
-/// A running node.
-pub(super) struct Running {
-    pub(super) node: Arc<RaftNode>,
-    pub(super) network: Arc<Network>,
-}
-
 enum State {
     New,
-    Running(Arc<Running>),
+    Running(Arc<ClusterAccess>),
     Closed,
 }
 
@@ -43,7 +37,7 @@ impl Node {
     }
 
     /// Returns the running node, or an error if it has not been started or is closed.
-    pub(super) fn running(&self) -> Result<Arc<Running>, NodeError> {
+    pub(super) fn running(&self) -> Result<Arc<ClusterAccess>, NodeError> {
         let id = &self.raft.node_id;
         match &*lock(&self.state) {
             State::Running(running) => Ok(Arc::clone(running)),
@@ -61,28 +55,15 @@ impl Node {
     }
 
     /// Opens the node, or waits until another thread has opened it. Blocks.
-    pub(super) fn start(&self, runtime: &Handle) -> Result<(), NodeError> {
+    pub(super) fn start(&self, runtime: &Handle, role: Role) -> Result<(), NodeError> {
         let _lifecycle = lock(&self.lifecycle);
         if !matches!(*lock(&self.state), State::New) {
             return self.running().map(drop);
         }
-        let running = runtime.block_on(self.open())?;
-        *lock(&self.state) = State::Running(Arc::new(running));
+        let starting = ClusterAccess::start(self.raft.clone(), self.transport.clone(), role);
+        let running = runtime.block_on(starting)?;
+        *lock(&self.state) = State::Running(running);
         Ok(())
-    }
-
-    async fn open(&self) -> Result<Running, NodeError> {
-        // Bind the port first, so that the data directory is not touched if the port is in use.
-        let network = Arc::new(Network::bind(self.transport.clone()).await?);
-        let node = match RaftNode::start(self.raft.clone(), network.clone()).await {
-            Ok(node) => node,
-            Err(error) => {
-                network.close().await;
-                return Err(error.into());
-            }
-        };
-        network.serve(node.handler());
-        Ok(Running { node: Arc::new(node), network })
     }
 
     /// Closes the node. Blocks.
@@ -104,31 +85,23 @@ impl Node {
     }
 }
 
-impl Running {
-    pub(super) async fn change(&self, change: Change) -> Result<(), NodeError> {
-        self.node.change(change).await.map_err(|error| match error {
-            RaftError::NoAnswer(_) => self.classify_no_response(&error),
-            RaftError::Membership(_) if self.node.status_now().trouble.is_some() => {
-                NodeError::new("NoQuorum", "consensus.no_quorum", error)
-            }
-            other => other.into(),
-        })
-    }
+pub(super) async fn change(node: &RaftNode, change: Change) -> Result<(), NodeError> {
+    node.change(change).await.map_err(|error| match error {
+        RaftError::NoAnswer(_) => classify_no_response(node, &error),
+        RaftError::Membership(_) if node.status_now().trouble.is_some() => {
+            NodeError::new("NoQuorum", "consensus.no_quorum", error)
+        }
+        other => other.into(),
+    })
+}
 
-    /// Classifies a change that got no response, based on this node's state.
-    fn classify_no_response(&self, error: &RaftError) -> NodeError {
-        let status = self.node.status_now();
-        let (class, code) = match (status.trouble, status.leader) {
-            (Some(_), _) => ("NoQuorum", "consensus.no_quorum"),
-            (None, None) => ("NotLeader", "consensus.not_leader"),
-            (None, Some(_)) => ("ConsensusError", "consensus.unknown"),
-        };
-        NodeError::new(class, code, error)
-    }
-
-    /// Closes the node before the network, because the node notifies the others.
-    async fn close(&self) {
-        self.node.close().await;
-        self.network.close().await;
-    }
+/// Classifies a change that got no response, based on this node's state.
+fn classify_no_response(node: &RaftNode, error: &RaftError) -> NodeError {
+    let status = node.status_now();
+    let (class, code) = match (status.trouble, status.leader) {
+        (Some(_), _) => ("NoQuorum", "consensus.no_quorum"),
+        (None, None) => ("NotLeader", "consensus.not_leader"),
+        (None, Some(_)) => ("ConsensusError", "consensus.unknown"),
+    };
+    NodeError::new(class, code, error)
 }

@@ -87,9 +87,12 @@ fn of_engine(engine: &Engine) -> Vec<Sample> {
 /// Adds a node's metrics.
 #[cfg(feature = "wheel")]
 pub(crate) fn of_node(status: &RaftStatus, samples: &mut Vec<Sample>) {
+    samples.push(Sample::boolean(&metrics::RAFT_QUORUM, status.trouble.is_none()));
+    if status.state == "client" {
+        return;
+    }
     let lag = status.last_log.saturating_sub(status.last_applied);
     samples.extend([
-        Sample::boolean(&metrics::RAFT_QUORUM, status.trouble.is_none()),
         Sample::boolean(&metrics::RAFT_LEADER, status.state == "leader"),
         Sample::count(&metrics::RAFT_TERM, status.term),
         Sample::count(&metrics::RAFT_APPLIED, status.last_applied),

@@ -12,6 +12,8 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply;
+use unanimity::cluster::ClusterView;
+#[cfg(feature = "wheel")]
 use unanimity::cluster::ReplicatedLog;
 use unanimity::consensus::Consensus;
 use unanimity::consensus::log_table::with_consensus_log;
@@ -43,12 +45,12 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum Decider {
     /// The journal, where the first record wins.
     Journal,
-    /// A consensus service that is consulted before the journal. Includes its log if it is one of
-    /// this package's nodes.
-    Service(Arc<dyn Consensus>, Option<Arc<dyn ReplicatedLog>>),
+    /// A consensus service that is consulted before the journal. Includes a view of it if it is
+    /// one of this package's clusters.
+    Service(Arc<dyn Consensus>, Option<Arc<dyn ClusterView>>),
     /// A cluster that also stores the journal.
     #[cfg(feature = "wheel")]
-    Cluster(Arc<dyn ReplicatedLog>),
+    Cluster(Arc<dyn ReplicatedLog>, Arc<dyn ClusterView>),
 }
 
 /// Chooses the decider for a service's consensus object. If `keeps_journal` is set, decisions are
@@ -61,11 +63,12 @@ pub(crate) fn decider_of(
 ) -> PyResult<Decider> {
     let Some(object) = object else { return Ok(Decider::Journal) };
     #[cfg(feature = "wheel")]
-    if let Some(node) = crate::consensus::own_node(object)? {
+    if let Some(access) = crate::consensus::access_of(object)? {
         if keeps_journal {
-            return Ok(Decider::Cluster(node));
+            let log = object.cast::<crate::consensus::RaftNode>()?.get().log(object.py())?;
+            return Ok(Decider::Cluster(log, access));
         }
-        return Ok(Decider::Service(node.clone(), Some(node)));
+        return Ok(Decider::Service(access.clone(), Some(access)));
     }
     Ok(Decider::Service(Arc::new(PythonConsensus::adapt(bridge, object)?), None))
 }
@@ -102,11 +105,11 @@ pub(crate) fn start_engine(
     let is_kept_by_cluster = !matches!(arguments.decider, Decider::Journal | Decider::Service(..));
     let (journal, consensus, cluster) = match arguments.decider {
         #[cfg(feature = "wheel")]
-        Decider::Cluster(log) => {
+        Decider::Cluster(log, view) => {
             let is_cancelled = || is_cancelled.load(Ordering::Relaxed) || bridge.is_closed();
-            let journal = journal::ReplicatedJournal::open_unless(Arc::clone(&log), &is_cancelled)
+            let journal = journal::ReplicatedJournal::open_unless(log, &is_cancelled)
                 .map_err(|error| if is_cancelled() { EngineError::Closed } else { error.into() })?;
-            (Arc::new(journal) as Arc<dyn journal::Journal>, None, Some(log))
+            (Arc::new(journal) as Arc<dyn journal::Journal>, None, Some(view))
         }
         Decider::Service(mut consensus, cluster) => {
             let journal = open()?;
@@ -142,7 +145,7 @@ pub(crate) fn start_engine(
     let engine = match engine::Coordinator::start(ports, reply) {
         Ok(coordinator) => {
             if let Some(cluster) = cluster {
-                coordinator.publish_partitions_of(&*cluster);
+                cluster.listen(coordinator.partition_listener());
             }
             Engine::started(coordinator, arguments.step_threads, leases)
         }

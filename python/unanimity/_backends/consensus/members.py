@@ -47,7 +47,8 @@ async def status_with_members(
     client_of: Callable[[str], RaftClient], own: ClusterStatus
 ) -> ClusterStatus:
     """Add the problems of the members to a node's own status."""
-    node = own["node_id"]
+    # The node of a client's machine runs in another process, so it is queried too.
+    node = "" if own["state"] == "client" else own["node_id"]
     others = {it["id"]: it["address"] for it in own["members"] if it["id"] != node}
     return _merge({node: own, **await _statuses_of(client_of, others)}, node)
 
@@ -78,7 +79,11 @@ def _merge(responses: Answers, own: str | None) -> ClusterStatus:
         else next((status for status in statuses if status.is_well), statuses[0])
     )
     problems = {node: _problem(node, response) for node, response in responses.items()}
-    members = [{**member, "problem": problems.get(member["id"])} for member in chosen["members"]]
+    listens = {node: it["listens"] for node, it in responses.items() if isinstance(it, dict)}
+    members = [
+        {**it, "problem": problems.get(it["id"]), "listens": listens.get(it["id"])}
+        for it in chosen["members"]
+    ]
     trouble = chosen["trouble"]
     if isinstance(own_response, ConsensusError):
         trouble = problems[str(own)]

@@ -1,4 +1,4 @@
-"""This process's node in a Raft cluster, which replicates decisions across several nodes.
+"""This process's node in a Raft cluster, or the client that stands in for it.
 
 The protocol, the log and the networking are implemented in the engine. Invariants: True is returned
 only for a decision that a majority of nodes has on disk; secrets never appear in messages; an
@@ -12,14 +12,17 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from ... import _engine
 from ..._base.arguments import checked_count, checked_text
 from ..._base.module_names import keep_module_name
+from ..._base.paths import is_dir
+from ..._base.timeouts import with_timeout
 from ..._base.times import utc_time
 from ..._config.node_directory import create_default, default_directory, is_memory
-from ..._exceptions import ConfigError, ServiceClosed
+from ..._exceptions import ConfigError, ConsensusError, ServiceClosed
 from ..._observe.prometheus import EngineMetrics
 from ..._runtime.bridge import call_engine
 from ..._runtime.cleanup import run_to_completion
@@ -27,12 +30,17 @@ from ..._runtime.overrides import warn_of_unused
 from ..._runtime.resource import AsyncResource
 from ..._stores.leases import close_after_services
 from . import IConsensusService
+from .commands import is_command
 from .views import ClusterStatus
+
+if TYPE_CHECKING:
+    from .client import RaftClient
 
 _Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _TLS_FILES = ("certificate", "key", "authority")
 _SECRET_BYTES_MIN = 16
+_PROBE_SECONDS = 1.0
 # The private methods of the original interface.
 _OF_INTERFACE = (
     "_forward_to_leader",
@@ -73,13 +81,18 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     The node starts on first use. With `async with`, it is also closed on exit.
 
+    If another process already runs this node, such as another web worker, this one is a client: it
+    proposes and reads decisions through the running nodes. If both have the same `data_dir`, it
+    takes the node over when that process exits. A client cannot use a journal or locks that the
+    cluster stores.
+
     Nodes authenticate each other with one of `secret`, `secret_file` or `tls`. If you replace the
     secret's file or the TLS files while the node is running, it reloads them. Without
     authentication, only loopback addresses are allowed, unless you pass `insecure=True`.
 
     Args:
         node_id: This node's id in `cluster_nodes`. If the node is listed there without an id, pass
-            its "host:port".
+            its "host:port". With `client=True`, it may be None.
         cluster_nodes: The initial nodes, each as "host:port" or "id=host:port". Use the same list
             on every node.
         election_timeout_ms: How long to wait for a leader before starting an election.
@@ -103,6 +116,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
             connect to.
         insecure: Whether to allow non-loopback addresses without authentication. Anyone who can
             connect is then trusted as a node.
+        client: Whether this process is always a client, as on a machine that has no node.
 
     Examples:
         >>> nodes = ["localhost:7801", "localhost:7802", "localhost:7803"]
@@ -117,7 +131,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     def __init__(
         self,
-        node_id: str,
+        node_id: str | None,
         cluster_nodes: Sequence[str],
         election_timeout_ms: int = 5000,
         heartbeat_interval_ms: int = 1000,
@@ -130,9 +144,13 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         cluster: str = "unanimity",
         listen: str | None = None,
         insecure: bool = False,
+        client: bool = False,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
-        self.node_id = checked_text(node_id, "node_id")
+        self.node_id = "" if client and node_id is None else checked_text(node_id, "node_id")
+        self._is_declared_client = bool(client)
+        # Set before the start by whoever needs the node's own log.
+        self._needs_node = False
         self.cluster_nodes = _nodes(cluster_nodes)
         _check_members(self.node_id, self.cluster_nodes)
         self.election_timeout_ms = checked_count(election_timeout_ms, "election_timeout_ms")
@@ -157,7 +175,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         self._chosen_dir = None if is_memory(data_dir) else _path(data_dir, "data_dir")
         self._default_dir = (
             default_directory(cluster, self.node_id, self.cluster_nodes)
-            if data_dir is None
+            if data_dir is None and not client
             else None
         )
         self.data_dir = self._chosen_dir if self._default_dir is None else str(self._default_dir)
@@ -192,10 +210,39 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         if self._closed:
             raise ServiceClosed(f"node {self.node_id} is closed; create a new RaftConsensusService")
         if not self._native.is_running():
-            if self._default_dir is not None:
-                create_default(self._default_dir, self.node_id)
-                self._default_dir = None
-            await call_engine(self._native.start)
+            folder = self._default_dir
+            if folder is not None and not await self._runs_outside_of(folder):
+                self._create_default_dir()
+            await call_engine(self._native.start, self._role())
+            if not self._native.is_client():
+                self._create_default_dir()
+
+    def _role(self) -> str:
+        if self._is_declared_client:
+            return "client"
+        return "node" if self._needs_node else "command" if is_command() else "worker"
+
+    def _create_default_dir(self) -> None:
+        if self._default_dir is not None:
+            create_default(self._default_dir, self.node_id)
+            self._default_dir = None
+
+    async def _runs_outside_of(self, folder: Path) -> bool:
+        """Whether the node is running, but was started in another working directory."""
+        if self._needs_node or is_dir(folder):
+            return False
+        address = dict(_engine.node_addresses(self.cluster_nodes))[self.node_id]
+        try:
+            client = self._client([f"{self.node_id}={address}"], _PROBE_SECONDS)
+            await with_timeout(client.status(), _PROBE_SECONDS)
+        except (ConfigError, ConsensusError, asyncio.TimeoutError):
+            return False
+        return True
+
+    def _client(self, nodes: Sequence[str], timeout: float = 120.0) -> RaftClient:
+        from .client import RaftClient
+
+        return RaftClient(nodes, timeout_seconds=timeout, **self._credentials)
 
     async def close(self) -> None:
         """Stop this node, and close its Raft log. It is safe to call this more than once.
@@ -226,8 +273,22 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         return self._native
 
     async def _admitted(self) -> None:
-        """Wait until this node is a member, if the other nodes have already formed a cluster."""
-        await call_engine(self._native.admitted)
+        """Wait until this node is a member, if the other nodes have already formed a cluster.
+
+        If they reject it, this process becomes a client. If it needs the node, this raises.
+        """
+        await call_engine(self._native.admitted, self._needs_node)
+
+    async def _change(self, name: str, argument: str) -> None:
+        """Change the membership or the leader, through this process's node or as a client."""
+        await self.start()
+        if self._native.is_client():
+            status = await self.status()
+            members = [f"{it['id']}={it['address']}" for it in status["members"]]
+            members.sort(key=lambda it: not it.startswith(f"{status['leader_id']}="))
+            await getattr(self._client([*members, *self.cluster_nodes]), name)(argument)
+        else:
+            await call_engine(getattr(self._native, name), argument)
 
     # ---- decisions --------------------------------------------------------------------------
 
@@ -275,15 +336,15 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         You can call this on any node. When you start the new node, its `cluster_nodes` must list
         the current nodes and the new node itself.
         """
-        await self._call(self._native.add_node, checked_text(node, "node"))
+        await self._change("add_node", checked_text(node, "node"))
 
     async def remove_node(self, node_id: str) -> None:
         """Remove a node from the cluster permanently. No node can join with its id again."""
-        await self._call(self._native.remove_node, checked_text(node_id, "node_id"))
+        await self._change("remove_node", checked_text(node_id, "node_id"))
 
     async def transfer_leadership(self, node_id: str) -> None:
         """Make the node `node_id` the cluster's leader, and return once it has taken over."""
-        await self._call(self._native.transfer_leadership, checked_text(node_id, "node_id"))
+        await self._change("transfer_leadership", checked_text(node_id, "node_id"))
 
     # ---- inspection -------------------------------------------------------------------------
 
@@ -294,13 +355,11 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     async def _status_of_all(self, timeout: float) -> ClusterStatus:
         """Return `status` with the problem of each member, which only that member can tell."""
-        from .client import RaftClient
         from .members import status_with_members
 
-        def client_of(node: str) -> RaftClient:
-            return RaftClient([node], timeout_seconds=timeout, **self._credentials)
-
-        return await status_with_members(client_of, await self.status())
+        return await status_with_members(
+            lambda it: self._client([it], timeout), await self.status()
+        )
 
     @property
     def current_term(self) -> int:
@@ -324,9 +383,10 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def state(self) -> str:
-        """One of "follower", "candidate", "leader", "learner", "shutdown".
+        """One of "follower", "candidate", "leader", "learner", "shutdown", "client".
 
-        A learner is a node that copies the log, but does not vote yet.
+        A learner is a node that copies the log, but does not vote yet. A client is a process that
+        uses the nodes of other processes.
         """
         return self._native.facts()[4]
 
@@ -337,7 +397,10 @@ class RaftConsensusService(AsyncResource, IConsensusService):
 
     @property
     def log_entries(self) -> list[LogEntry]:
-        """The latest decisions to commit or abort in the cluster's log, oldest first."""
+        """The latest decisions to commit or abort in the cluster's log, oldest first.
+
+        A client knows only those that it has proposed or read.
+        """
         return [LogEntry(*it[:5], utc_time(it[5])) for it in self._native.recent_decisions()]
 
     def __repr__(self) -> str:
@@ -370,7 +433,7 @@ def _check_members(node_id: str, cluster_nodes: list[str]) -> None:
                 f"cluster_nodes contains the {what} {', '.join(twice)} more than once",
                 hint=f"give each node a unique {what}",
             )
-    if node_id not in ids:
+    if node_id and node_id not in ids:
         raise ConfigError(
             f"node_id is {node_id!r}, which is not in cluster_nodes ({', '.join(ids)})",
             hint="use one of these ids, or add this node to the list on every node",

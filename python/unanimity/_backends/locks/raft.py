@@ -48,6 +48,7 @@ class RaftLockManager(NativeLockManager):
         if not isinstance(raft, RaftConsensusService):
             raise ConfigError(f"raft must be this process's RaftConsensusService, got {raft!r}")
         self.raft = raft
+        raft._needs_node = True
 
     async def start(self) -> None:
         """Start this process's cluster node, and check that a majority of the nodes respond.

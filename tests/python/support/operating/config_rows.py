@@ -534,6 +534,14 @@ async def _(world: World) -> None:
         await world.service({**settings, "cluster": "two"}).start()
 
 
+@row("cluster_client")
+async def _(world: World) -> None:
+    settings = alone(world, journal="memory:", data_dir=str(world.folder / "node"))
+    async with world.service({**settings, "cluster_client": True}) as service:
+        assert service.consensus.state == "client"
+    assert not (world.folder / "node").exists()
+
+
 @row("listen")
 async def _(world: World) -> None:
     (port,) = free_ports(1)

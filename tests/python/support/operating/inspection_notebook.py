@@ -17,7 +17,9 @@ async def run_notebook(config: Path | str) -> dict[str, str]:
 
     source = ROOT / "examples" / "original_interface.ipynb"
     notebook: Any = nbformat.read(source, as_version=4)  # type: ignore[no-untyped-call]
-    client = NotebookClient(notebook, timeout=120, startup_timeout=120)
+    # Jupyter starts a kernel in its notebook's folder.
+    resources = {"metadata": {"path": str(source.parent)}}
+    client = NotebookClient(notebook, timeout=120, startup_timeout=120, resources=resources)
     await client.async_execute(env={**os.environ, "DEPLOYMENT": str(config)})
     shown = {}
     for cell in notebook.cells:

@@ -80,6 +80,11 @@ impl Identity {
         written.map_err(|error| RaftError::io(&folder.join(NAME), error))
     }
 
+    /// Whether the directory has this node's data.
+    pub(super) fn is_in(&self, folder: &Path) -> bool {
+        self.read(folder).is_ok_and(|found| found.is_some())
+    }
+
     /// Reads the directory's identity. Returns `None` if it has none yet.
     fn read(&self, folder: &Path) -> Result<Option<Self>, RaftError> {
         let path = folder.join(NAME);

@@ -69,7 +69,11 @@ impl RaftNode {
         }));
         // A member that has just restarted hears from its leader within this time.
         let soon = Instant::now() + inner.options.election_timeout * 2;
-        if timeout_at(soon, &mut is_member).await.is_err() {
+        let is_late = tokio::select! {
+            waited = timeout_at(soon, &mut is_member) => waited.is_err(),
+            () = inner.ended() => return,
+        };
+        if is_late {
             self.log_waiting_for_admission();
             tokio::select! {
                 _ = is_member => {}

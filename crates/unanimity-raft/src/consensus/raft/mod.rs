@@ -4,12 +4,14 @@
 //! Start reading at `node`, which ties the parts together. `log_store` and `state_machine` are
 //! openraft's storage, and `archive` holds finished work. `message` defines the messages that nodes
 //! exchange over a `transport`, `membership` adds and removes nodes, `backup` saves the state and
-//! restores it into a new cluster, and `moves` imports a journal. The rules of the replicated state
+//! restores it into a new cluster, and `moves` imports a journal. `access` lets any process use
+//! the cluster, as a node or as a client. The rules of the replicated state
 //! are in `protocol/replica`. Invariants:
 //! - Everything that was acknowledged is on disk on a majority of the nodes.
 //! - A node stops if it cannot persist its votes and entries.
 //! - A removed node's id is never reused.
 
+mod access;
 mod archive;
 mod backup;
 #[cfg(test)]
@@ -48,6 +50,7 @@ mod test_kit;
 pub mod transport;
 mod types;
 
+pub use access::{AccessError, ClusterAccess, Role, RunningNode};
 pub use backup::{BackupFacts, BackupFile, ClusterBackup};
 pub use client::{ClientError, RaftClient};
 pub use error::RaftError;

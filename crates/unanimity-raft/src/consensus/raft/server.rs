@@ -12,6 +12,7 @@ use openraft::raft::AppendEntriesResponse;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
+use super::access::protocol;
 use super::client;
 use super::membership;
 use super::message::{Answer, Request, Route};
@@ -24,7 +25,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::protocol::replica::Rules;
 
-/// The maximum number of concurrent client requests.
+/// The maximum number of concurrent requests from operators.
 const CLIENT_WORK_MAX: usize = 64;
 
 pub(super) struct Server {
@@ -47,7 +48,7 @@ impl Handler for Server {
             let answer = match Request::decode(&request) {
                 // A retired node that is still a member may have to lead its own removal.
                 _ if inner.applied.is_retired(number(&from)) && !inner.has_member(&from) => {
-                    Answer::Refused(format!("node {from} was removed from this cluster"))
+                    Answer::Refused(removed_message(&from))
                 }
                 Ok((request, route)) => answer(&inner, &from, route, request).await,
                 Err(reason) => Answer::Refused(reason),
@@ -58,6 +59,10 @@ impl Handler for Server {
     }
 
     fn handle_client(&self, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        // These may be interrupted at any point, and the transport limits their number.
+        if let Some(request) = protocol::Request::decode(&request) {
+            return protocol::respond(Arc::clone(&self.inner), request).boxed();
+        }
         let mut work = lock(&self.client_work);
         while work.try_join_next().is_some() {}
         if work.len() >= CLIENT_WORK_MAX {
@@ -70,6 +75,11 @@ impl Handler for Server {
         });
         async { answered.await.unwrap_or_else(|_| client::refused("the node has stopped")) }.boxed()
     }
+}
+
+/// The reason with which every release rejects the requests of a removed node.
+pub(super) fn removed_message(id: &str) -> String {
+    format!("node {id} was removed from this cluster")
 }
 
 /// Responds to a hello, even from a node that lost its data, so that the node finds out.

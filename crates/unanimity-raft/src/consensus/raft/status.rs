@@ -16,11 +16,12 @@ use crate::model::ids::CoordinationId;
 use crate::protocol::replica::StandingDecision;
 
 /// A node's status. A client gets defaults for the fields that are not sent.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RaftStatus {
     /// The node's id.
     pub node_id: String,
-    /// `follower`, `candidate`, `leader`, `learner` or `shutdown`.
+    /// `follower`, `candidate`, `leader`, `learner` or `shutdown`; or `client` for a process
+    /// without a node.
     pub state: String,
     /// The latest term that the node has seen.
     pub term: u64,
@@ -43,6 +44,9 @@ pub struct RaftStatus {
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
     /// Why the node cannot reach a majority or has stopped, if that is the case.
     pub trouble: Option<String>,
+    /// The address on which the node listens. Not sent by older releases.
+    #[serde(default)]
+    pub listens: Option<String>,
     /// The number of frames that the transport dropped.
     #[serde(skip)]
     pub frames_dropped: u64,
@@ -107,7 +111,7 @@ pub(super) async fn status(inner: &Inner) -> RaftStatus {
     RaftStatus { commit_index, ..status }
 }
 
-fn status_now(inner: &Inner) -> RaftStatus {
+pub(super) fn status_now(inner: &Inner) -> RaftStatus {
     let (metrics, state) = (inner.metrics(), inner.state.borrow().clone());
     let last_applied = metrics.last_applied.index().unwrap_or(0);
     let name = |number| name(&metrics, number);
@@ -128,6 +132,7 @@ fn status_now(inner: &Inner) -> RaftStatus {
         members: members(inner, &metrics),
         decisions: inner.applied.recent(),
         trouble: state.error().map(|error| error.to_string()),
+        listens: inner.peers.transport.listens(),
         frames_dropped: inner.peers.transport.frames_dropped(),
     }
 }

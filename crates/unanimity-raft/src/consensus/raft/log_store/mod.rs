@@ -91,6 +91,15 @@ impl LogStore {
         })
     }
 
+    /// Whether a process has the log in `data_dir` open, even if that process is suspended.
+    pub(super) fn is_open(data_dir: &Path) -> bool {
+        let path = data_dir.join("log").join("lock");
+        let file =
+            crate::db::lock_file::LockFile::open_with(&path, std::fs::File::options().read(true));
+        // A shared lock, so that two processes that look do not see each other.
+        file.is_ok_and(|it| matches!(it.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
+    }
+
     /// Restricts purging to entries that a snapshot covers.
     pub(super) fn purging_covered(self, covered: watch::Receiver<Covered>) -> Self {
         Self { covered: Some(covered), ..self }

@@ -12,6 +12,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
 
@@ -20,10 +22,14 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::consensus::raft::incarnation::Incarnation;
 use crate::consensus::raft::membership;
-use crate::consensus::raft::message::{Answer, Route};
-use crate::consensus::raft::transport::PeerAddress;
+use crate::consensus::raft::message::{Answer, Request, Route};
+use crate::consensus::raft::server::removed_message;
+use crate::consensus::raft::transport::{PeerAddress, TransportError};
 use crate::consensus::raft::types::{Member, Number, number};
 use crate::protocol::replica::{Command, Rules};
+
+const NEW_NODE_HINT: &str = "start the node with a new id and an empty data_dir, and run \
+    `unanimity raft add-node NEW_ID=HOST:PORT --config FILE`";
 
 /// Keeps running on a node that stopped because of its data, so that all other nodes find out.
 pub(super) async fn run(inner: Arc<Inner>) {
@@ -86,6 +92,31 @@ fn follow_new_rules(inner: &Inner) {
 }
 
 impl Inner {
+    /// Stops this node if the first member that responds rejects it, or has removed it.
+    pub(in crate::consensus::raft) async fn check_acceptance(&self) {
+        let (others, id) = (self.others(), &self.options.node_id);
+        let timeout = self.options.election_timeout;
+        let hello = |to| async move { (to, self.peers.call(to, Request::Hello, timeout).await) };
+        let mut answers: FuturesUnordered<_> = others.iter().map(hello).collect();
+        while let Some((other, answer)) = answers.next().await {
+            match answer {
+                Ok(Answer::Hello { recorded: Some(recorded), .. }) => {
+                    if self.incarnation.is_some_and(|own| !own.continues(recorded)) {
+                        self.refuse_incarnation(recorded, &other.id);
+                    }
+                    return;
+                }
+                Err(TransportError::Refused(reason)) if reason == removed_message(id) => {
+                    self.set_state(State::Stopped(format!(
+                        "{reason}. To replace it, {NEW_NODE_HINT}"
+                    )));
+                    return;
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// The last recorded incarnation of a node.
     pub(in crate::consensus::raft) fn recorded(&self, id: &str) -> Option<Incarnation> {
         self.membership().membership().get_node(&number(id))?.incarnation
@@ -226,7 +257,6 @@ fn lost_data_message(id: &str) -> String {
     format!(
         "the data of node {id} was lost or is an old copy, so {id} may have forgotten votes \
          and decisions and cannot participate. Run `unanimity raft remove-node {id} --config \
-         FILE`, then start the node with a new id and an empty data_dir, and run `unanimity \
-         raft add-node NEW_ID=HOST:PORT --config FILE`"
+         FILE`, then {NEW_NODE_HINT}"
     )
 }

@@ -13,11 +13,12 @@ use super::{Call, Inner, RaftNode};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::cluster::{
-    self, Adoptions, ClusterError, JournalStores, ReplicaListener, ReplicaReader, ReplicatedLog,
+    Adoptions, ClusterError, JournalStores, ReplicaListener, ReplicaReader, ReplicatedLog,
 };
+use crate::consensus::raft::access::decisions::{DecisionCall, Outcome, as_proposal, verdict_of};
 use crate::consensus::raft::state_machine::PendingCall;
-use crate::consensus::{BEGIN_KEY, Begin, Consensus, DecisionStatus, Proposal, Verdict};
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
+use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal, Verdict};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
 use crate::protocol::replica::{Answer, Command, Replica, Rules};
@@ -30,6 +31,10 @@ fn queue_full() -> ClusterError {
 }
 
 impl Inner {
+    pub(in crate::consensus::raft) fn birth(&self) -> Option<u64> {
+        self.membership().nodes().find_map(|(_, member)| member.birth)
+    }
+
     /// Reads the state once it includes everything that any node has acknowledged.
     pub(in crate::consensus::raft) fn read(&self, reader: ReplicaReader) {
         let pushed = self.reads.push(reader, || self.state.borrow().error());
@@ -75,7 +80,7 @@ impl ReplicatedLog for RaftNode {
     }
 
     fn birth(&self) -> Option<u64> {
-        self.inner.membership().nodes().find_map(|(_, member)| member.birth)
+        self.inner.birth()
     }
 
     fn is_upgraded(&self) -> bool {
@@ -142,14 +147,8 @@ impl Consensus for RaftNode {
         evidence: Value,
         reply: Reply<Proposal>,
     ) {
-        let command = Command::Decide { id: id.clone(), decision, evidence };
-        let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
-            let is_taken = answers.is_ok_and(|answers| {
-                matches!(answers.first(), Some(Answer::Standing(made)) if made.decision == decision)
-            });
-            reply.send(if is_taken { Proposal::Taken } else { Proposal::NotTaken });
-        });
-        ReplicatedLog::propose(self, vec![command], reply);
+        let call = DecisionCall::Propose { id: id.clone(), decision, evidence };
+        self.inner.execute(call, as_proposal(decision, reply));
     }
 
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>) {
@@ -157,28 +156,13 @@ impl Consensus for RaftNode {
     }
 
     fn read_verdict(&self, id: &CoordinationId, reply: Reply<Verdict>) {
-        let id = id.clone();
-        let reader = move |replica: Result<&Replica, ClusterError>| {
-            let (status, begin) = match cluster::query(replica, |replica| replica.decision(&id)) {
-                Err(_) => (DecisionStatus::Unknown, None),
-                Ok(None) => (DecisionStatus::Open, None),
-                Ok(Some(made)) => {
-                    let (decision, read_only) = (made.decision, read_only_in(&made.evidence));
-                    let begin = made.evidence.get(BEGIN_KEY).and_then(Value::as_text);
-                    (DecisionStatus::Decided { decision, read_only }, begin.and_then(Begin::parse))
-                }
-            };
-            reply.send(Verdict { status, begin });
-        };
-        ReplicatedLog::read(self, Box::new(reader));
+        self.inner.execute(DecisionCall::Read(id.clone()), reply.from_answer(verdict_of));
     }
-}
 
-/// The stores that voted read-only, according to the evidence.
-fn read_only_in(evidence: &Value) -> Vec<StoreName> {
-    let Some(Value::Map(votes)) = evidence.get("votes") else { return Vec::new() };
-    let read_only = votes.iter().filter(|(_, vote)| vote.as_text() == Some("READ_ONLY"));
-    read_only.filter_map(|(store, _)| StoreName::new(store).ok()).collect()
+    fn forget(&self, ended: Vec<(CoordinationId, Begin)>, reply: Reply<Result<(), ClusterError>>) {
+        self.inner
+            .execute(DecisionCall::forget(ended), reply.from_answer(|it: Outcome| it.map(drop)));
+    }
 }
 
 #[derive(Default)]

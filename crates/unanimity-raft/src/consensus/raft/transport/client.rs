@@ -13,9 +13,7 @@ use super::connection::{Connection, ConnectionError};
 use super::credentials::CredentialSource;
 use super::handshake::Identity;
 use super::message::{InvalidMessage, Message};
-use super::options::{
-    CLIENT_FRAME_BYTES_MAX, FRAME_BYTES_MAX, Security, SetupError, check_exposure,
-};
+use super::options::{FRAME_BYTES_MAX, Security, SetupError, check_exposure};
 use super::peer::{KEEP_ALIVE_INTERVAL, check_size};
 use super::port::{PeerAddress, TransportError};
 
@@ -49,7 +47,7 @@ impl Client {
         let exposed = check_exposure(&self.security, &to.host);
         exposed.map_err(|error| TransportError::Refused(error.to_string()))?;
         let connection = self.identity.connect(to, HANDSHAKE_TIMEOUT).await?;
-        check_size(to, &request, connection.frame_max.min(CLIENT_FRAME_BYTES_MAX))?;
+        check_size(to, &request, connection.frame_max)?;
         match time::timeout(timeout, exchange(connection, request.into())).await {
             Ok(Ok(Some(Message::Answer { body, .. }))) => Ok(Vec::from(body)),
             Ok(Ok(Some(_))) => Err(TransportError::TooLarge(format!(

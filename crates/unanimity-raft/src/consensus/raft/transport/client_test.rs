@@ -62,13 +62,14 @@ async fn a_client_accepts_only_the_node_that_it_named() {
 }
 
 #[tokio::test]
-async fn what_a_client_asks_is_small() {
-    let b = node("b", open()).await;
-    let client = client(open());
-    let error = client.call(&place(&b), vec![0; 64 * 1024], PATIENCE).await.unwrap_err();
+async fn a_client_has_the_size_limit_of_a_node() {
+    let mut narrow = options("b", open());
+    narrow.frame_bytes_max = 1 << 20;
+    let (b, client) = (node_of(narrow).await, client(open()));
+    let error = client.call(&place(&b), vec![0; 1 << 20], PATIENCE).await.unwrap_err();
     assert!(matches!(error, TransportError::TooLarge(_)), "{error}");
-    let large = client.call(&place(&b), vec![7; 60 * 1024], PATIENCE).await.unwrap();
-    assert_eq!(large.len(), 60 * 1024);
+    let large = client.call(&place(&b), vec![7; 1 << 19], PATIENCE).await.unwrap();
+    assert_eq!(large.len(), 1 << 19);
 }
 
 #[tokio::test]

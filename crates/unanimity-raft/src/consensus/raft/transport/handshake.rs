@@ -18,9 +18,9 @@ use super::connection::{ByteStream, Connection, Reader, Writer};
 use super::credentials::{CredentialSource, Credentials};
 use super::frame::{Decoder, FrameError, encode};
 use super::handshake_message::{self as hello, Hello, Rejection, Welcome};
-use super::options::CLIENT_FRAME_BYTES_MAX;
 use super::port::{PeerAddress, TransportError};
 use super::proof::{NONCE_BYTES, Role, Secret};
+use super::socket::Socket;
 use super::tls::{is_named, name_of};
 
 pub(super) struct Identity {
@@ -124,11 +124,6 @@ impl Identity {
         untrusted(format!(
             "the peer belongs to cluster \"{theirs}\", but this side belongs to cluster \"{own}\""
         ))
-    }
-
-    /// The largest frame accepted from this caller.
-    fn frame_max_of(&self, caller: &str) -> usize {
-        if caller.is_empty() { self.frame_max.min(CLIENT_FRAME_BYTES_MAX) } else { self.frame_max }
     }
 
     /// `bounds` holds the largest frames that this side and the peer accept.
@@ -242,8 +237,9 @@ async fn connect(
     own: &Identity,
     (credentials, secret): (&Credentials, Option<&Secret>),
     to: &PeerAddress,
-    mut tcp: TcpStream,
+    tcp: TcpStream,
 ) -> Result<Connection, HandshakeError> {
+    let mut tcp = Socket::new(tcp);
     let opening = hello::opening(credentials.kind());
     tcp.write_all(&opening).await?;
     match tcp.read_u8().await? {
@@ -291,8 +287,9 @@ async fn connect(
 /// Authenticates an incoming connection, and returns it with the caller's identity.
 pub(super) async fn accept(
     own: &Identity,
-    mut tcp: TcpStream,
+    tcp: TcpStream,
 ) -> Result<(Connection, Caller), HandshakeError> {
+    let mut tcp = Socket::new(tcp);
     let mut opening = [0; hello::OPENING_BYTES];
     tcp.read_exact(&mut opening).await?;
     let credentials = own.credentials.latest();
@@ -320,7 +317,7 @@ pub(super) async fn accept(
     let mut framed = FramedStream::over(stream);
     match accept_hello(own, &credentials, &mut framed, &opening, certificate).await {
         Ok((hello, transcript, secret)) => {
-            let bounds = (own.frame_max_of(&hello.node), hello.frame_max);
+            let bounds = (own.frame_max, hello.frame_max);
             let authenticated = (&transcript[..], secret);
             let connection = own.connection(framed, Role::Responder, authenticated, bounds);
             let is_client = hello.node.is_empty();
@@ -337,7 +334,7 @@ pub(super) async fn accept(
 
 /// Drains the remaining data, so that the peer receives the TLS alert rather than a reset. The
 /// amount is bounded here, and the time by the caller.
-async fn drain(mut tcp: TcpStream) {
+async fn drain(mut tcp: Socket<TcpStream>) {
     let _ = tcp.shutdown().await;
     let mut discarded = [0; 1_024];
     for _ in 0..16 {
@@ -365,7 +362,7 @@ async fn accept_hello<'a>(
     let their_proof = framed.receive().await?;
     let secret = find_proved(&credentials.choices(), Role::Caller, &transcript, &their_proof)?;
     let (cluster, node) = (own.cluster.clone(), own.node.clone());
-    let frame_max = wire_size(own.frame_max_of(&hello.node));
+    let frame_max = wire_size(own.frame_max);
     let welcome = Welcome { cluster, node, frame_max }.encode();
     let own_proof = proof(secret, Role::Responder, &[&transcript[..], &welcome].concat());
     framed.send(&hello::accepted(&[&welcome, &own_proof])).await?;

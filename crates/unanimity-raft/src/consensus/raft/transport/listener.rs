@@ -28,6 +28,7 @@ use super::message::{MESSAGE_HEADER_BYTES, Message};
 use super::options::{TransportOptions, bytes_units};
 use super::peer::KEEP_ALIVE_INTERVAL;
 use super::port::Handler;
+use super::socket::Socket;
 use crate::base::tasks::SpawnBoxed;
 
 /// A connection is closed after being idle for this long.
@@ -61,7 +62,7 @@ struct PendingHandshake {
 }
 
 /// Accepts connections until the task is aborted.
-pub(super) async fn run(listener: TcpListener, acceptor: Arc<Acceptor>) {
+pub(super) async fn run(listener: Socket<TcpListener>, acceptor: Arc<Acceptor>) {
     let mut connections = JoinSet::new();
     let mut handshakes = VecDeque::new();
     let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
@@ -69,7 +70,7 @@ pub(super) async fn run(listener: TcpListener, acceptor: Arc<Acceptor>) {
     loop {
         tokio::select! {
             _ = refresh.tick() => acceptor.identity.credentials.refresh(),
-            taken = listener.accept() => match taken {
+            taken = listener.inner.accept() => match taken {
                 Ok((tcp, from)) => {
                     drop_oldest(&acceptor, &mut handshakes);
                     let is_over = Arc::new(AtomicBool::new(false));

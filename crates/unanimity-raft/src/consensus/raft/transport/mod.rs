@@ -37,6 +37,8 @@ mod options;
 mod peer;
 mod port;
 mod proof;
+mod reachable;
+mod socket;
 #[cfg(test)]
 mod test_kit;
 mod tls;

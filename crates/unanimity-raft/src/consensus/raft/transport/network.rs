@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,22 +22,24 @@ use super::listener::{self, Acceptor};
 use super::options::{SetupError, TransportOptions, check_exposure};
 use super::peer::{CallKind, Peer};
 use super::port::{Handler, PeerAddress, Transport, TransportError};
+use super::socket::Socket;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 
-/// A node's transport.
+/// The transport of a node, or of a client that keeps its connections open.
 pub struct Network {
     identity: Arc<Identity>,
     counts: Arc<Counts>,
     options: Arc<TransportOptions>,
     runtime: Handle,
-    port: u16,
+    /// `None` for a client.
+    address: Option<SocketAddr>,
     state: Mutex<State>,
 }
 
 struct State {
     /// Present until [`Network::serve`] is called.
-    listener: Option<TcpListener>,
+    listener: Option<Socket<TcpListener>>,
     acceptor: Option<JoinHandle<()>>,
     peers: HashMap<String, (Arc<Peer>, JoinHandle<()>)>,
     is_closed: bool,
@@ -51,33 +54,48 @@ impl Network {
         let credentials = CredentialSource::load(&options.security, Some(&options.own.id))?;
         let bound = TcpListener::bind(options.listen_address()).await;
         let listener = bound.map_err(|error| cannot_listen(&options, &error))?;
-        let port =
-            listener.local_addr().map_or(options.listen_address().1, |address| address.port());
+        Ok(Self::new(options, credentials, Some(Socket::new(listener)), Handle::current()))
+    }
+
+    /// Creates the transport of a client, which has no id and no port. Ignores `options.own`.
+    pub fn of_client(mut options: TransportOptions, runtime: Handle) -> Result<Self, SetupError> {
+        options.own.id.clear();
+        let credentials = CredentialSource::load(&options.security, None)?;
+        Ok(Self::new(options, credentials, None, runtime))
+    }
+
+    fn new(
+        options: TransportOptions,
+        credentials: CredentialSource,
+        listener: Option<Socket<TcpListener>>,
+        runtime: Handle,
+    ) -> Self {
+        let address = listener.as_ref().and_then(|it| it.inner.local_addr().ok());
         let identity = Arc::new(Identity {
             node: options.own.id.clone(),
             cluster: options.cluster.clone().unwrap_or_default(),
             credentials: Arc::new(credentials),
             frame_max: options.frame_bytes_max,
         });
-        let state = State {
-            listener: Some(listener),
-            acceptor: None,
-            peers: HashMap::new(),
-            is_closed: false,
-        };
-        Ok(Self {
+        let state = State { listener, acceptor: None, peers: HashMap::new(), is_closed: false };
+        Self {
             identity,
             counts: Arc::default(),
             options: Arc::new(options),
-            runtime: Handle::current(),
-            port,
+            runtime,
+            address,
             state: Mutex::new(state),
-        })
+        }
     }
 
     /// The port that the listener is bound to.
     pub fn port(&self) -> u16 {
-        self.port
+        self.address.map_or(0, |it| it.port())
+    }
+
+    /// Reloads the credentials if their files were replaced. A listener does so periodically.
+    pub fn refresh(&self) {
+        self.identity.credentials.refresh();
     }
 
     /// Starts serving other nodes. Later calls have no effect.
@@ -156,11 +174,6 @@ impl Network {
         self.identity.clone()
     }
 
-    /// Checks the credential files now, instead of waiting for the periodic check.
-    pub(super) fn refresh(&self) {
-        self.identity.credentials.refresh();
-    }
-
     /// An identity with another node's id.
     pub(super) fn identity_as(&self, node: &str) -> Identity {
         let credentials = self.identity.credentials.clone();
@@ -188,6 +201,10 @@ impl Transport for Network {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let peer = self.peer(to);
         Box::pin(async move { peer?.call(request, CallKind::Probe, timeout).await })
+    }
+
+    fn listens(&self) -> Option<String> {
+        self.address.map(|it| it.to_string())
     }
 
     fn frames_dropped(&self) -> u64 {
@@ -220,5 +237,10 @@ pub(super) fn cannot_listen(options: &TransportOptions, error: &io::Error) -> Se
         _ => error.to_string(),
     };
     let address = PeerAddress { id: String::new(), host: host.to_owned(), port }.host_port();
-    SetupError::Bind { node: options.own.id.clone(), address, reason }
+    SetupError::Bind {
+        node: options.own.id.clone(),
+        address,
+        reason,
+        is_in_use: error.kind() == io::ErrorKind::AddrInUse,
+    }
 }

@@ -13,9 +13,6 @@ use super::proof::Secrets;
 /// The default maximum frame size.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The maximum frame size for clients, whose requests are small.
-pub(super) const CLIENT_FRAME_BYTES_MAX: usize = 64 * 1024;
-
 /// The files for mutual TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
@@ -87,7 +84,7 @@ impl TransportOptions {
             handshake_timeout: Duration::from_secs(5),
             handshakes_max: 32,
             connections_max: 256,
-            clients_max: 16,
+            clients_max: 1_024,
             calls_max: 1_024,
             reconnect_max: Duration::from_secs(1),
             silence_max: Duration::from_secs(2),
@@ -126,6 +123,8 @@ pub enum SetupError {
         address: String,
         /// What is wrong, and how to fix it.
         reason: String,
+        /// Whether another socket has the port.
+        is_in_use: bool,
     },
     /// A TLS file is invalid.
     #[error("tls: {what} {path}: {reason}", path = path.display())]
@@ -160,7 +159,7 @@ pub enum SetupError {
 }
 
 /// Whether the host is reachable only from this machine.
-fn is_loopback(host: &str) -> bool {
+pub(super) fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 

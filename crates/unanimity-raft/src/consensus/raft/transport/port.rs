@@ -130,6 +130,11 @@ pub trait Transport: Send + Sync + 'static {
         self.call(to, request, timeout)
     }
 
+    /// The `host:port` on which this side accepts connections, if it has one.
+    fn listens(&self) -> Option<String> {
+        None
+    }
+
     /// The number of inbound frames that were damaged, or did not come from the cluster.
     fn frames_dropped(&self) -> u64 {
         0

@@ -1,0 +1,177 @@
+//! Decides whether a starting process runs its machine's node, or is a client.
+//!
+//! Siblings race for the port, and the winner then locks the log. Invariants: a process whose port
+//! is in use is a client only if it has evidence that its own node runs there: the lock on that
+//! node's data, or an authenticated response with its id. It changes nothing in `data_dir`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::remote::{Failure, Remote};
+use super::{AccessError, Role, RunningNode};
+use crate::consensus::raft::client::RaftClient;
+use crate::consensus::raft::identity::Identity;
+use crate::consensus::raft::log_store::LogStore;
+use crate::consensus::raft::node::RaftNode;
+use crate::consensus::raft::options::RaftOptions;
+use crate::consensus::raft::transport::{Network, SetupError, TransportOptions};
+
+/// How often a process checks whether its node's data is still locked.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A sibling has the port without the lock for less than this, while it starts or stops.
+const PORT_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a starting client waits for the nodes to accept or reject it.
+const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a worker waits for a sibling of an earlier release to exit, as it does in a reload.
+const UPGRADE_PATIENCE: Duration = Duration::from_secs(20);
+
+/// The options of a process's node, whichever process runs it.
+pub(super) struct Options {
+    pub(super) raft: RaftOptions,
+    pub(super) transport: TransportOptions,
+    pub(super) runtime: Handle,
+}
+
+pub(super) enum Started {
+    Node(RunningNode),
+    Client { remote: Arc<Remote>, takes_over: bool },
+}
+
+impl Options {
+    pub(super) async fn start(&mut self, role: Role) -> Result<Started, AccessError> {
+        if role == Role::Client {
+            let remote = self.remote()?;
+            return match obstacle_of(&remote).await {
+                Some(_) => Err(self.client_error(&remote)),
+                None => Ok(Started::Client { remote, takes_over: false }),
+            };
+        }
+        self.raft.check()?;
+        let loopback = self.transport.listen_for(&self.raft.nodes).await;
+        let started = self.start_or_join(role).await;
+        let Some(loopback) = loopback else { return started };
+        let own = &self.transport.own.host;
+        let cause = format!("its name {own} resolves to the loopback address {loopback}");
+        match started {
+            Ok(Started::Node(_)) => {
+                tracing::info!("this node listens on all addresses, because {cause}");
+                started
+            }
+            Err(AccessError::Setup(SetupError::Bind { node, address, reason, is_in_use })) => {
+                let reason = format!(
+                    "{reason}. It needs all addresses because {cause}; set listen to choose one"
+                );
+                Err(SetupError::Bind { node, address, reason, is_in_use }.into())
+            }
+            other => other,
+        }
+    }
+
+    async fn start_or_join(&self, role: Role) -> Result<Started, AccessError> {
+        let began = Instant::now();
+        loop {
+            // One that must be the node tries in any case, because the holder may be exiting.
+            if role == Role::Node || !self.is_data_locked() {
+                let error = match self.open().await {
+                    Ok(node) => return Ok(Started::Node(node)),
+                    Err(error) => error,
+                };
+                let is_in_use =
+                    matches!(error, AccessError::Setup(SetupError::Bind { is_in_use: true, .. }));
+                if !(self.is_data_locked() || is_in_use && self.responds().await) {
+                    if !is_in_use || began.elapsed() >= PORT_PATIENCE {
+                        return Err(error);
+                    }
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+                if role == Role::Node {
+                    return Err(AccessError::Taken(Box::new(error)));
+                }
+            }
+            let has_same_data = self.is_data_locked();
+            if !has_same_data && self.has_data() && began.elapsed() < PORT_PATIENCE {
+                // The node is probably exiting. If it is not, this directory is only a copy.
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let (remote, takes_over) = (self.remote()?, has_same_data && role == Role::Worker);
+            match obstacle_of(&remote).await {
+                None => {
+                    self.warn_if_stopped(&remote).await;
+                    return Ok(Started::Client { remote, takes_over });
+                }
+                Some(Failure::Outdated) if takes_over && began.elapsed() < UPGRADE_PATIENCE => {
+                    sleep(POLL_INTERVAL * 4).await;
+                }
+                Some(_) => return Err(self.client_error(&remote)),
+            }
+        }
+    }
+
+    /// Starts the node.
+    pub(super) async fn open(&self) -> Result<RunningNode, AccessError> {
+        // Bind the port first, so that the data directory is not touched if the port is in use.
+        let network = Arc::new(Network::bind(self.transport.clone()).await?);
+        match RaftNode::start(self.raft.clone(), network.clone()).await {
+            Ok(node) => {
+                network.serve(node.handler());
+                Ok(RunningNode { node: Arc::new(node), network })
+            }
+            Err(error) => {
+                network.close().await;
+                Err(error.into())
+            }
+        }
+    }
+
+    pub(super) fn remote(&self) -> Result<Arc<Remote>, SetupError> {
+        let network = Network::of_client(self.transport.clone(), self.runtime.clone())?;
+        Ok(Arc::new(Remote::new(self.raft.clone(), network)))
+    }
+
+    /// Whether `data_dir` has this node's data.
+    fn has_data(&self) -> bool {
+        let identity = Identity::new(self.raft.cluster.as_str(), &self.raft.node_id);
+        self.raft.data_dir.as_deref().is_some_and(|it| identity.is_in(it))
+    }
+
+    fn is_data_locked(&self) -> bool {
+        self.raft.data_dir.as_deref().is_some_and(LogStore::is_open) && self.has_data()
+    }
+
+    pub(super) fn is_data_free(&self) -> bool {
+        !self.raft.data_dir.as_deref().is_some_and(LogStore::is_open) && self.has_data()
+    }
+
+    /// Whether the node responds at its address. Every release understands this request.
+    async fn responds(&self) -> bool {
+        let TransportOptions { cluster, security, own, .. } = &self.transport;
+        let Ok(client) = RaftClient::new(cluster.clone(), security.clone()) else { return false };
+        let status = timeout(PORT_PATIENCE, client.status(own, PORT_PATIENCE)).await;
+        matches!(status, Ok(Ok(status)) if status.node_id == own.id)
+    }
+
+    async fn warn_if_stopped(&self, remote: &Remote) {
+        if let Ok(Ok(status)) = timeout(GREETING_PATIENCE, remote.greet(&self.transport.own)).await
+            && let Some(reason) = status.trouble.filter(|_| status.state == "shutdown")
+        {
+            super::report_stopped(&self.raft.node_id, &reason);
+        }
+    }
+
+    fn client_error(&self, remote: &Remote) -> AccessError {
+        let (cluster, failures) = (self.raft.cluster.to_string(), remote.failures());
+        AccessError::Refused { cluster, failures }
+    }
+}
+
+/// Why the client cannot work with the nodes that respond. Unreachable nodes are no obstacle.
+async fn obstacle_of(remote: &Remote) -> Option<Failure> {
+    let failures = timeout(GREETING_PATIENCE, remote.obstacles()).await.ok()?;
+    let refusals = failures.into_iter().filter(|it| !matches!(it, Failure::Unavailable(_)));
+    refusals.max_by_key(|it| *it == Failure::Outdated)
+}

@@ -1,0 +1,173 @@
+"""Commands work next to a service that has a node, and decisions go with their coordinations."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+import forked
+from ledger import request
+from servers.journal_databases import journal_dsn
+from servers.server_places import free_ports
+from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore
+from waiting import until
+
+APP = """
+from unanimity import CoordinationService, SqliteStore
+def make():
+    return CoordinationService.from_config("config.yaml", {"east": SqliteStore("east.db")})
+"""
+STORES = "--config config.yaml --store east=sqlite:east.db --store west=sqlite:west.db"
+SECOND = 1 / 86_400
+
+
+@pytest.fixture(params=["file", "postgres"])
+def config(request, tmp_path: Path, monkeypatch) -> dict:
+    monkeypatch.chdir(tmp_path)
+    is_file = request.param == "file"
+    made = {
+        "journal": "journal.db" if is_file else journal_dsn(request.getfixturevalue("postgres")),
+        "data_dir": "raft",
+        "consensus": {
+            "cluster_nodes": [f"127.0.0.1:{free_ports(1)[0]}"],
+            "election_timeout_ms": 1_000,
+            "heartbeat_interval_ms": 100,
+            "log_compaction_threshold": 10,
+        },
+    }
+    Path("config.yaml").touch(0o600)
+    Path("config.yaml").write_text(json.dumps({"coordination_service": made}))
+    return made
+
+
+def memory_service(config, **more):
+    stores = {name: MemoryStore(name) for name in ("left", "right")}
+    return CoordinationService.from_config({**config, **more}, stores)
+
+
+def sqlite_service(config):
+    stores = {name: SqliteStore(f"{name}.db") for name in ("east", "west")}
+    return CoordinationService.from_config(config, stores)
+
+
+async def run(line: str, codes=(0,)):
+    command = [sys.executable, "-m", "unanimity", *line.split()]
+    done = await asyncio.to_thread(forked.run, command, capture_output=True, text=True)
+    assert done.returncode in codes, done.stderr + done.stdout
+    return done
+
+
+async def decided(service, *ids):
+    return [it for it in ids if await service.consensus.get_consensus_status(it) is not None]
+
+
+async def add_users(service, *names):
+    for name in names:
+        async with service.transaction(coordination_id=name) as tx:
+            for store in ("east", "west"):
+                tx.on(store).execute(
+                    "CREATE TABLE IF NOT EXISTS users (id TEXT PRIMARY KEY, subject TEXT)"
+                )
+                tx.on(store).execute("INSERT INTO users VALUES (?, ?)", [name, name], key=name)
+
+
+async def test_the_commands_are_clients_of_a_running_service(config) -> None:
+    Path("app.py").write_text(APP)
+    async with sqlite_service(config) as service:
+        await add_users(service, "ann", "bob")
+        await run("reset-tokens app:make")
+        await run(f"compare east=users.id west=users.id {STORES}")
+        await run(f"recover {STORES}")
+        await run(f"erase ann east=users.id west=users.id {STORES}")
+        assert await decided(service, "ann", "bob") == ["bob"]
+        # It objects to a journal file in memory.
+        doctor = await run("doctor --config config.yaml --json", (0, 1))
+        assert f"listens on {config['consensus']['cluster_nodes'][0]}" in doctor.stdout
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_gc_removes_the_decisions_too(config, is_running: bool) -> None:
+    async with sqlite_service(config) as service:
+        await add_users(service, "ann", "bob")
+        assert await service.consensus.propose_coordination_decision("own", "COMMIT", {})
+        if is_running:
+            await until(lambda: _is_idle(service))
+            await run("gc --older-than 0s --config config.yaml")
+    if not is_running:
+        await run("gc --older-than 0s --config config.yaml")
+    async with sqlite_service(config) as service:
+        assert await service.history() == []
+        assert await decided(service, "ann", "bob", "own") == ["own"]
+
+
+async def _is_idle(service) -> bool:
+    return all(it.completed_at is not None for it in await service.history())
+
+
+async def test_retention_removes_only_the_decisions_of_its_own_begins(config) -> None:
+    ids = [f"t{number}" for number in range(30)]
+    others = {"own": {}, "earlier": {"begin": "another journal@1"}}
+    async with memory_service(config) as service:
+        for id, evidence in others.items():
+            assert await service.consensus.propose_coordination_decision(id, "COMMIT", evidence)
+        for id in (*ids, *others):
+            assert (await service.coordinate_transaction(request(id))).success
+        async with memory_service(config, journal="memory:") as stranger:
+            assert (await stranger.coordinate_transaction(request("foreign"))).success
+        retention = {"finished_days": SECOND / 10, "retention_interval_seconds": 0.1}
+        async with memory_service(config, retention=retention) as client:
+            assert client.consensus.state == "client"
+
+            async def is_empty() -> bool:
+                return await service.history() == []
+
+            await until(is_empty)
+        assert await decided(service, *ids, *others, "foreign") == [*others, "foreign"]
+    async with memory_service(config) as service:
+        assert await decided(service, *ids, *others) == list(others)
+
+
+async def test_retention_waits_for_a_cluster_that_is_unavailable(config, caplog) -> None:
+    async with memory_service(config) as service:
+        assert (await service.coordinate_transaction(request("t1"))).success
+    retention = {"finished_days": SECOND / 10, "retention_interval_seconds": 0.1}
+    async with memory_service(config, retention=retention, cluster_client=True) as client:
+        await until(lambda: "could not remove the decisions" in caplog.text)
+        assert await client.get_coordination_status("t1") is not None
+        (node,) = config["consensus"]["cluster_nodes"]
+        async with RaftConsensusService(node, [node], data_dir="raft") as raft:
+
+            async def is_removed() -> bool:
+                return await client.get_coordination_status("t1") is None
+
+            await until(is_removed)
+            assert await raft.get_consensus_status("t1") is None
+
+
+async def test_retention_runs_although_no_service_lives_for_an_interval(config) -> None:
+    await _replace_services_until_removed(config)
+
+
+async def test_retention_runs_in_a_cluster_journal_whose_service_is_replaced(tmp_path) -> None:
+    nodes = [f"127.0.0.1:{free_ports(1)[0]}"]
+    await _replace_services_until_removed(
+        {"data_dir": str(tmp_path / "raft"), "consensus": {"cluster_nodes": nodes}}
+    )
+
+
+async def _replace_services_until_removed(config) -> None:
+    retention = {"finished_days": SECOND / 10, "retention_interval_seconds": 2}
+    async with memory_service(config) as service:
+        assert (await service.coordinate_transaction(request("t1"))).success
+
+    async def is_removed() -> bool:
+        async with memory_service(config, retention=retention) as service:
+            # The length of a service's life is the subject of this test.
+            await asyncio.sleep(0.5)
+            return await service.get_coordination_status("t1") is None
+
+    await until(is_removed)
