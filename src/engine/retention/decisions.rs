@@ -65,7 +65,7 @@ impl Decisions<'_> {
             let begins = some.iter().map(|it| (it.request.id.clone(), begin(it))).collect();
             match answer_of(|reply| consensus.forget(begins, reply)).await {
                 Err(error) if self.is_optional => {
-                    tracing::warn!(%error, "the cluster keeps the removed coordinations' decisions");
+                    tracing::warn!(%error, "old decisions stay in the cluster");
                     self.consensus = None;
                 }
                 other => other?,
