@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from .._base.formatting import count_of
 from .._config import CoordinationConfig, settings_of
+from .._config.node import has_cluster
 from .._engine import postgres_pool_mode
 from .._exceptions import UnanimityError
 from .findings import Finding, note, ok, warning
@@ -57,6 +58,9 @@ def address_findings(dsn: str, config: CoordinationConfig | None) -> Iterator[Fi
         )
     settings = {} if config is None else settings_of(config, only_given=False)
     needed = max(settings.get("min_connections", 0), _JOURNAL_CONNECTIONS) + 1
+    if config is not None and has_cluster(config):
+        # For the table consensus_log.
+        needed += 1
     yield _connections(mode, needed, limits["most"], limits["used"])
 
 
@@ -67,8 +71,8 @@ def _connections(mode: str | None, needed: int, most: int, used: int) -> Finding
     processes = count_of(most // needed, "process", "processes")
     what = (
         f"a process with one store needs {needed} connections, 2 more for the event bus and 1 for "
-        f"an outbox; the server allows {most}, enough for {processes}, and "
-        f"this role is using {used}"
+        f"an outbox, and opens more under load; the server allows {most}, "
+        f"enough for {processes}, and this role is using {used}"
     )
     if mode is not None:
         what += "; the proxy may allow fewer"

@@ -240,7 +240,7 @@ SIGNATURES = {
     "RaftConsensusService.__init__": (
         "(self, node_id, cluster_nodes, election_timeout_ms=5000, heartbeat_interval_ms=1000, *, "
         "data_dir=None, tls=None, secret=None, secret_file=None, log_compaction_threshold=10000, "
-        "cluster='unanimity', listen=None, insecure=False)"
+        "cluster='unanimity', listen=None, insecure=False, client=False)"
     ),
     **{
         f"RaftConsensusService.{method}": shape
