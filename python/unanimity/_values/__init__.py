@@ -18,7 +18,7 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -33,6 +33,7 @@ from .._base.arguments import check_synchronous
 from .._exceptions import ConfigError
 from .caching import clear_class_caches
 from .kinds.lazy_objects import advice_for, is_mapped, load_columns
+from .kinds.real_dates import real
 from .operation_id import OperationId
 from .problems import Problem
 from .tags import TAG_NAME, Tagged, from_engine, to_engine
@@ -95,8 +96,8 @@ def register_type(
 
 
 common_types: dict[type, str] = {
-    date: "date",
-    datetime: "datetime",
+    real.date: "date",
+    real.datetime: "datetime",
     Decimal: "decimal",
     UUID: "uuid",
 }
@@ -164,13 +165,13 @@ def decode(tag: str, value: Any) -> Any:
 
 
 def _datetime(value: datetime) -> _Encoded | str:
-    if type(value) is not datetime:
+    if type(value) is not real.datetime:
         # pandas has timestamps with nanoseconds, and NaT.
         if value != value:
             return "is NaT; use None instead"
         if getattr(value, "nanosecond", 0):
             return "has nanoseconds, which datetime does not support; round it to microseconds"
-    return _with_zone("datetime", value), datetime.isoformat(value)
+    return _with_zone("datetime", value), real.datetime.isoformat(value)
 
 
 def _with_zone(name: str, value: datetime | time) -> str:
@@ -490,8 +491,8 @@ def _of_text(kind: Callable[[str], Any], _: str, text: str) -> Any:
 
 
 _ENCODERS: dict[type, Callable[[Any], Any]] = {
-    datetime: _datetime,
-    date: lambda value: ("date", date.isoformat(value)),
+    real.datetime: _datetime,
+    real.date: lambda value: ("date", real.date.isoformat(value)),
     time: lambda value: (_with_zone("time", value), value.isoformat()),
     timedelta: _timedelta,
     OperationId: lambda value: (None, str(value)),
@@ -504,8 +505,8 @@ _ENCODERS: dict[type, Callable[[Any], Any]] = {
 }
 
 _DECODERS: dict[str, Callable[[str, Any], Any]] = {
-    "datetime": lambda detail, text: _in_zone(detail, datetime.fromisoformat(text)),
-    "date": lambda _, text: date.fromisoformat(text),
+    "datetime": lambda detail, text: _in_zone(detail, real.datetime.fromisoformat(text)),
+    "date": lambda _, text: real.date.fromisoformat(text),
     "time": lambda detail, text: _in_zone(detail, time.fromisoformat(text)),
     "timedelta": _as_timedelta,
     "int": lambda _, text: int(text, 0),

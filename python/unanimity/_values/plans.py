@@ -9,7 +9,7 @@ Invariant: a plan returns what `Writer` or `Reader` would, or NotImplemented.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
 from functools import partial
@@ -20,6 +20,7 @@ from . import is_registered
 from .caching import ClassCache
 from .kinds.lazy_objects import is_mapped
 from .kinds.objects import INTERNAL, caches_hash, fields_of, is_model, slots_of
+from .kinds.real_dates import real
 from .kinds.standard_library import base_of
 from .names import name_of, names_of, recorded_class
 from .tags import Tag, Tagged, tagged, untagged
@@ -29,7 +30,7 @@ from .writer import Writer
 Mode = Literal["read", "write", "write public"]
 new_object = object.__new__
 
-_IMMUTABLE = (type(None), bool, int, float, date, timedelta, Decimal, UUID)
+_IMMUTABLE = (type(None), bool, int, float, real.date, timedelta, Decimal, UUID)
 _MODEL_SLOTS = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
 _Rule = tuple[Any, ...] | None
 
@@ -106,11 +107,11 @@ class Plan(ClassCache):
             plans = {key: self._inner(it) for key, it in known.items()}
             return Action.ENTRIES, plans, self._inner(other)
         if reads:
-            is_kept = kind in (str, bytes, datetime, time) or issubclass(kind, Enum)
+            is_kept = kind in (str, bytes, real.datetime, time) or issubclass(kind, Enum)
             return (Action.KEEP,) if is_kept else None
         if kind in (str, bytes):
             return (Action.MEASURE,)
-        if kind in (datetime, time):
+        if kind in (real.datetime, time):
             return Action.CALL, _write_time
         name = name_of(kind)
         if issubclass(kind, Enum) and self._mode == "write public":

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -21,6 +21,7 @@ from .compare import is_same
 from .kinds.lazy_objects import PASS_THE_KEY, mapped_names
 from .kinds.mappings import is_row
 from .kinds.objects import attributes_of, fields_of, is_model, left_missing, model_state, state_of
+from .kinds.real_dates import real
 from .kinds.recreated_attributes import check_not_advanced, check_not_emptied, check_recreated
 from .kinds.sets import StableFrozenSet, StableSet, in_stable_order
 from .kinds.standard_library import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
@@ -34,10 +35,10 @@ from .type_hints import pydantic_types
 from .type_hints.hints import ANY, hint_of
 
 _NUMBERS = SCALARS - {str}
-_UNCHANGED = {date, timedelta, Decimal, Fraction, UUID}
+_UNCHANGED = {real.date, timedelta, Decimal, Fraction, UUID}
 _SETS = {set: set, StableSet: set, frozenset: frozenset, StableFrozenSet: frozenset}
 # Their subclasses are rebuilt by a constructor, which sets their attributes.
-_CONSTRUCTED = (date, time, timedelta, Fraction, UUID)
+_CONSTRUCTED = (real.date, time, timedelta, Fraction, UUID)
 
 
 class Writer:
@@ -110,7 +111,7 @@ class Writer:
             return self._keyed(value)
         if kind in _SETS:
             return self._set(value, _SETS[kind])
-        if kind is datetime or kind is time:
+        if kind is real.datetime or kind is time:
             return _through_engine(value)
         if isinstance(value, Enum):
             return self._enum(value)

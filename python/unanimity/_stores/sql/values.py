@@ -10,11 +10,13 @@ import json
 import re
 import struct
 from collections.abc import Callable, Iterator
-from datetime import date, datetime, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from ipaddress import ip_interface, ip_network
 from typing import Any
 from uuid import UUID
+
+from ..._values.kinds.real_dates import real
 
 _CLOCK = re.compile(r"(\d\d:\d\d(?::\d\d)?)(?:\.(\d{1,6}))?(?:([+-]\d\d)(:\d\d(?::\d\d)?)?)?$")
 _INTERVAL = re.compile(
@@ -133,14 +135,15 @@ def _boolean(value: object) -> bool:
 
 _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys(
-        ("datetime", "timestamp", "timestamptz"), lambda text: datetime.fromisoformat(_iso(text))
+        ("datetime", "timestamp", "timestamptz"),
+        lambda text: real.datetime.fromisoformat(_iso(text)),
     ),
     **dict.fromkeys(("time", "timetz"), lambda text: time.fromisoformat(_iso(text))),
     **dict.fromkeys(("numeric", "decimal"), lambda value: Decimal(str(value))),
     **dict.fromkeys(("vector", "halfvec"), _vector),
     "uint64": int,
     **dict.fromkeys(("float4", "float8"), float),
-    "date": date.fromisoformat,
+    "date": real.date.fromisoformat,
     "interval": _interval,
     "uuid": UUID,
     "inet": _inet,

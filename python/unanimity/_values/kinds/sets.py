@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from datetime import date, time, timedelta
+from datetime import time, timedelta
 from decimal import Decimal
 from enum import Enum
 from operator import is_not
@@ -22,6 +22,7 @@ from ..._base.module_names import keep_module_name
 from .. import encode, is_registered
 from ..tags import SCALARS, Tagged
 from .objects import attributes_of, fields_of, set_attributes
+from .real_dates import real
 
 
 def in_stable_order(items: Iterable[Any]) -> list[Any]:
@@ -61,7 +62,7 @@ def _is_immutable(value: Any) -> bool:
     if getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
         return all(_is_immutable(getattr(value, name, None)) for name in value.__dataclass_fields__)
     return type(value) in SCALARS or isinstance(
-        value, (date, time, timedelta, Decimal, PurePath, UUID)
+        value, (real.date, time, timedelta, Decimal, PurePath, UUID)
     )
 
 

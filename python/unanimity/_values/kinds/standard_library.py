@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 
 from ..caching import by_class
 from ..problems import Problem
+from .real_dates import real
 from .sets import in_stable_order
 
 
@@ -107,8 +108,10 @@ BASES = _by_name(
     Form(int, int.__int__, int.__new__),
     Form(float, float.__float__, float.__new__),
     # Subclasses of these, such as those of pandas and asyncpg, need their own constructors.
-    Form(datetime, lambda it: _datetime(datetime, it), _datetime),
-    Form(date, lambda it: date(*_date_parts(it)), lambda kind, it: kind(*_date_parts(it))),
+    Form(real.datetime, lambda it: _datetime(real.datetime, it), _datetime),
+    Form(
+        real.date, lambda it: real.date(*_date_parts(it)), lambda kind, it: kind(*_date_parts(it))
+    ),
     Form(
         time,
         lambda it: time(*_time_parts(it), **_zone(it)),

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, abc, deque
 from collections.abc import Callable, Mapping
-from datetime import date, datetime, time
+from datetime import time
 from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from ..kinds.objects import constructed, fields_of, has_aliases, is_model, validated
+from ..kinds.real_dates import real
 from ..problems import MissingClass, Problem
 from ..reader import Reader, WrongClass
 from ..tags import Tagged, untagged
@@ -25,8 +26,8 @@ from .pydantic_types import is_pydantic_type, loaded
 
 _SEQUENCES = (list, tuple, set, frozenset)
 _FROM_TEXT: dict[type, Callable[[str], Any]] = {
-    datetime: lambda text: datetime.fromisoformat(text.replace("Z", "+00:00")),
-    date: date.fromisoformat,
+    real.datetime: lambda text: real.datetime.fromisoformat(text.replace("Z", "+00:00")),
+    real.date: real.date.fromisoformat,
     time: time.fromisoformat,
     Decimal: Decimal,
     UUID: UUID,
