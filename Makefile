@@ -8,6 +8,7 @@ PYTHON ?= $(shell for name in /usr/bin/python3.11 python3.11 python3; do \
 VENV := $(CURDIR)/target/venv
 BENCH_VENV := $(CURDIR)/target/bench-venv
 PEERS_VENV := $(CURDIR)/target/bench-peers-venv
+AGENTS_VENV := $(CURDIR)/target/agents-venv
 CLIENTS_VENV := $(CURDIR)/target/clients-venv
 LIBRARIES_VENV := $(CURDIR)/target/libraries-venv
 NEWEST_VENV := $(CURDIR)/target/newest-venv
@@ -180,7 +181,7 @@ long-browsers: $(VENV)/browsers-ready
 long-faults long-torture:
 	UNANIMITY_FAULT_SECONDS=$(or $(SECONDS),$(if $(ALL),60,30)) $(BIN)/pytest --part=$(@:long-%=%)
 
-long-clients: $(CLIENTS_VENV)/ready $(LIBRARIES_VENV)/ready
+long-clients: $(CLIENTS_VENV)/ready $(LIBRARIES_VENV)/ready $(AGENTS_VENV)/ready
 	$(CLIENTS_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients
 
 # The newest releases of the libraries whose private names we use, even beyond the supported ones.
@@ -409,12 +410,14 @@ $(CLIENTS_VENV)/ready: requirements-clients.txt examples/requirements.txt requir
 	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(CLIENTS_VENV)/lib/python3*/site-packages/
 	touch $@
 
-# Libraries that tests kill in protected blocks. Their dependencies stay apart from the clients'.
-$(LIBRARIES_VENV)/ready: tests/python/protection/requirements.txt $(VENV)/ready
-	$(PYTHON) -m venv $(LIBRARIES_VENV)
-	$(BIN)/uv pip install --quiet --python $(LIBRARIES_VENV)/bin/python -r $< || \
-		$(LIBRARIES_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
-	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(LIBRARIES_VENV)/lib/python3*/site-packages/
+# Libraries that tests kill in protected blocks, and monitoring agents. Their dependencies stay apart from the clients'.
+$(LIBRARIES_VENV)/ready: tests/python/protection/requirements.txt
+$(AGENTS_VENV)/ready: tests/python/frameworks/agents.txt
+$(LIBRARIES_VENV)/ready $(AGENTS_VENV)/ready: $(VENV)/ready
+	$(PYTHON) -m venv $(@D)
+	$(BIN)/uv pip install --quiet --python $(@D)/bin/python -r $(filter %.txt,$^) || \
+		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -r $(filter %.txt,$^)
+	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(@D)/lib/python3*/site-packages/
 	touch $@
 
 # make simulate-cluster SEED=7  one run of the whole cluster, step by step; SEEDS=2000 for the long mode

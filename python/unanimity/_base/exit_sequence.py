@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import atexit
 import os
+import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from enum import Enum
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -24,6 +25,8 @@ class Stage(Enum):
     STOP_SERVING = 0.0
 
 
+# A server's pool has just been told to stop, and its idle threads need a moment to exit.
+_ENDING_SECONDS = 0.25
 _End = Callable[[Any, float], None]
 _parts: dict[Stage, WeakKeyDictionary[Any, _End]] = {it: WeakKeyDictionary() for it in Stage}
 
@@ -41,17 +44,30 @@ def at_exit(stage: Stage, part: object, end: _End) -> None:
     _parts[stage][part] = end
     if stage is Stage.DRAIN:
         # Begin before the application's earlier handlers, which may close the steps' clients.
-        atexit.register(_run_stage, stage)
+        atexit.register(run_stage, stage)
 
 
 def _run(close_engines: Callable[[], None]) -> None:
     with ExitStack() as stack:
         stack.callback(close_engines)
         for stage in reversed(Stage):
-            stack.callback(_run_stage, stage)
+            stack.callback(run_stage, stage)
 
 
-def _run_stage(stage: Stage) -> None:
+def is_application_running() -> bool:
+    """Whether Python has yet to wait for another thread, which may still use a service."""
+    own = (threading.current_thread(), threading.main_thread())
+    others = [it for it in threading.enumerate() if not it.daemon and it not in own]
+    deadline = time.monotonic() + _ENDING_SECONDS
+    for thread in others:
+        # A thread that is just being started cannot be joined.
+        with suppress(RuntimeError):
+            thread.join(max(0, deadline - time.monotonic()))
+    return any(not it.daemon and it not in own for it in threading.enumerate())
+
+
+def run_stage(stage: Stage) -> None:
+    """End the parts that are waiting for a stage."""
     parts, deadline = _parts[stage], time.monotonic() + stage.value
     while parts:
         part, end = parts.popitem()

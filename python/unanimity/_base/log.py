@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import sys
 import warnings
+from types import FrameType
 
 from .formatting import plain
 
@@ -52,6 +53,18 @@ def logger(name: str) -> logging.Logger:
     return found
 
 
+def calling_frame() -> tuple[FrameType, int]:
+    """Return the innermost frame outside the package, and its `stacklevel` for the caller."""
+    frame, level = sys._getframe(1), 1
+    while frame.f_back and _is_internal(str(frame.f_globals.get("__name__"))):
+        frame, level = frame.f_back, level + 1
+    return frame, level
+
+
+def _is_internal(module: str) -> bool:
+    return module.startswith("unanimity.") or module == "abc"
+
+
 def warn_user(message: str, *, may_raise: bool = False) -> None:
     """Report a likely mistake at the program's line that led to it.
 
@@ -59,9 +72,7 @@ def warn_user(message: str, *, may_raise: bool = False) -> None:
     errors, the warning is only shown, because the call must still return its result. A class
     definition has no result to lose, and passes `may_raise`.
     """
-    frame, level = sys._getframe(1), 2
-    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(("unanimity.", "abc")):
-        frame, level = frame.f_back, level + 1
+    frame, level = calling_frame()
     try:
         warnings.warn(plain(message), RuntimeWarning, stacklevel=level)
     except RuntimeWarning as warning:

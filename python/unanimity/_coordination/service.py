@@ -354,6 +354,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Whether the service may still call its stores."""
         return self._is_here() and self._state in (ServiceState.STARTING, ServiceState.RUNNING)
 
+    def _has_work(self) -> bool:
+        """Whether the service is running user code, or is about to. For any thread."""
+        if self._coordinator is None or self._state is not ServiceState.RUNNING:
+            return False
+        return self._is_here() and bool(self._attempts.running or self._coordinator.active())
+
     def _has_failed_start(self) -> bool:
         started = self._started
         if started is None or not started.done():

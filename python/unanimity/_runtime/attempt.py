@@ -28,10 +28,9 @@ from .._base.log import logger
 from .._engine import StepThreads, Waits
 from .._exceptions import InvalidUse, Permanent
 from .cleanup import run_to_completion
-from .gathers import Gathers, begin_block, watch_gathers
+from .gathers import Gathers, begin_block, note_in_blocks
+from .hooks import replace_thread, watch_gathers, watch_threads
 from .loop_thread import waiting_thread
-from .thread_hooks import watch_threads
-from .threads import replace_thread
 
 _LOG = logger("unanimity")
 # A call with a timeout this long, such as a workflow's step, needs no timer.
@@ -40,7 +39,7 @@ _NEVER_SECONDS = 100 * 365 * 86_400
 _RESULT_ITERATIONS = 16
 # How long a function's threads may outlast it before that is logged.
 _SILENT_SECONDS = 10.0
-# How long the tasks of a failed `gather` may outlast an attempt or a block, at most.
+# How long the tasks of a failed `gather` may outlast an attempt or a block, unless shared.
 _GATHER_SECONDS = 10.0
 # How long a cancelled function may clean up before it is reported, and how often that is renewed.
 _CLEANUP_SECONDS = 1.0
@@ -67,6 +66,12 @@ def calling_attempt() -> Attempt | None:
     """Return the attempt for which this task or thread is working."""
     origin = THREAD_ORIGIN.get()
     return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
+
+
+def calling_deadline() -> float | None:
+    """Return when the calling attempt times out, by the `monotonic` clock."""
+    attempt = calling_attempt()
+    return None if attempt is None or attempt.is_over else attempt.deadline
 
 
 class ProjectionCall:
@@ -466,7 +471,7 @@ class Attempt:
             return []
         if self._reason is not None:
             self._gathers.cancel()
-        return self._gathers.left(self._gather_deadline())
+        return self._gathers.left(self._gather_deadline(), self.deadline)
 
     def _gather_deadline(self) -> float:
         """Leave time for a retry, since a task may be waiting for the one that has failed."""
@@ -601,8 +606,9 @@ class BlockTasks:
         try:
             if waits and self._attempt.has_reason:
                 gathers.cancel()
-            if waits and gathers.left(deadline := self._attempt._gather_deadline()):
-                await run_to_completion(gathers.join(deadline), gathers.cancel)
+            times = self._attempt._gather_deadline(), self._attempt.deadline
+            if waits and gathers.left(*times):
+                await run_to_completion(gathers.join(*times), gathers.cancel)
         finally:
             gathers.end_block()
 
@@ -617,6 +623,7 @@ def _note_gather(gathering: Any) -> None:
     # One without a group runs the package's own code.
     if attempt is not None and attempt.group is not None and not attempt.is_over:
         attempt._note_gather(gathering)
+    note_in_blocks(gathering)
 
 
 def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:

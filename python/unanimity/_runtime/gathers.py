@@ -1,8 +1,7 @@
 """Tracks the tasks that a failed `asyncio.gather` has left running.
 
 They are still their caller's work, unlike a background task, which nothing has waited for, and a
-shared task, which other code has created or awaits. asyncio has no hook for `gather`, so the
-constructor of its future is wrapped.
+shared task, which other code has created or awaits. `hooks` reports each call.
 
 Invariant: each task is cancelled at most once, so that it can clean up.
 """
@@ -12,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
-from functools import cache
 from time import monotonic
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -20,10 +18,13 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from .._base.contexts import contextmanager
 from .._base.forks import live_members
 from .._base.log import logger
+from .hooks import GatheringFuture
 
 _LOG = logger("unanimity")
-_GatheringFuture: Any = asyncio.tasks._GatheringFuture  # type: ignore[attr-defined]
+# How long a task that may lead to shared work can outlast an attempt that has no timeout.
+_SHARED_SECONDS = 60.0
 _of_blocks: ContextVar[tuple[Gathers, ...]] = ContextVar("unanimity_gathers", default=())
+_WAIT_FOR = asyncio.tasks.wait_for.__code__
 # An attempt and its blocks can all be waiting for one task.
 _cancelled: WeakSet[asyncio.Task[Any]] = WeakSet()
 
@@ -50,8 +51,8 @@ class Gathers:
         # Once a task is left, the callbacks that wait for it would make it seem shared.
         # Nothing else may refer to it, and a task that is garbage collected never ends.
         self._known: set[asyncio.Task[Any]] = set()
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_due = self._has_ended = False
+        self._timers: list[asyncio.TimerHandle] = []
+        self._is_due = self._is_shared_due = self._has_ended = False
 
     def end_block(self) -> None:
         """Stop tracking the calls of a block."""
@@ -70,38 +71,54 @@ class Gathers:
         ended = (it for it in live_members(self._calls) if it.done())
         return any(not child.done() for it in ended for child in it._children)
 
-    def left(self, deadline: float) -> list[asyncio.Task[Any]]:
+    def left(self, deadline: float, timeout: float | None) -> list[asyncio.Task[Any]]:
         """Return the tasks to wait for, and cancel them at the `monotonic` time `deadline`.
 
-        Call this again when they have finished, until there are none.
+        A task whose cancellation may reach shared work has until the attempt's `timeout`. Call this
+        again when the tasks have finished, until there are none.
         """
         tasks = self._left()
-        if not tasks and self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        elif tasks and self._is_due:
-            self.cancel()
-        elif tasks and self._timer is None:
-            self._timer = self._loop.call_later(deadline - monotonic(), self._time_out)
+        if not tasks:
+            while self._timers:
+                self._timers.pop().cancel()
+        elif self._is_due:
+            self._cancel(self._due_tasks())
+        if tasks and not self._timers and not self._is_shared_due:
+            now = monotonic()
+            last = max(deadline, now + _SHARED_SECONDS if timeout is None else timeout)
+            self._timers = [
+                self._loop.call_later(deadline - now, self._time_out, False),
+                self._loop.call_later(last - now, self._time_out, True),
+            ]
         return tasks
 
-    async def join(self, deadline: float) -> None:
+    async def join(self, deadline: float, timeout: float | None) -> None:
         """Wait until no task is left."""
-        while tasks := self.left(deadline):
+        while tasks := self.left(deadline, timeout):
             await asyncio.wait(tasks)
 
     def cancel(self) -> None:
         """Cancel the tasks that are left, now and from now on."""
-        self._is_due = True
-        for task in self._left():
-            if task not in _cancelled:
-                _cancelled.add(task)
-                task.cancel()
+        self._is_due = self._is_shared_due = True
+        self._cancel(self._due_tasks())
 
-    def _time_out(self) -> None:
-        if names := [it.get_name() for it in self._left() if it not in _cancelled]:
-            _LOG.warning("%s has failed, and cancels %s", self._name, ", ".join(names[:10]))
-        self.cancel()
+    def _due_tasks(self) -> list[asyncio.Task[Any]]:
+        tasks = (it for it in self._left() if it not in _cancelled)
+        return [it for it in tasks if self._is_shared_due or not _may_be_shared(it)]
+
+    @staticmethod
+    def _cancel(tasks: list[asyncio.Task[Any]]) -> None:
+        for task in tasks:
+            _cancelled.add(task)
+            task.cancel()
+
+    def _time_out(self, includes_shared: bool) -> None:
+        self._is_due = True
+        self._is_shared_due |= includes_shared
+        if tasks := self._due_tasks():
+            names = ", ".join(it.get_name() for it in tasks[:10])
+            _LOG.warning("%s has failed, and cancels %s", self._name, names)
+        self._cancel(tasks)
 
     def _left(self) -> list[asyncio.Task[Any]]:
         self._known = {it for it in self._known if not it.done()}
@@ -117,7 +134,7 @@ class Gathers:
         if (call := self._calls.get(gathering)) is None:
             return
         for child in gathering._children:
-            if isinstance(child, _GatheringFuture):
+            if isinstance(child, GatheringFuture):
                 yield from self._own_tasks(child)
             elif isinstance(child, asyncio.Task) and not child.done() and self._is_own(child, call):
                 if getattr(gathering, "_cancel_requested", False):
@@ -135,6 +152,28 @@ class Gathers:
         return id(task) in call.unstarted if context is None else self._is_inside(context)
 
 
+def _may_be_shared(child: Any) -> bool:
+    """Whether cancelling a child of a `gather` would cancel a task that no `gather` has created."""
+    if isinstance(child, GatheringFuture):
+        return any(_may_be_shared(it) for it in child._children if not it.done())
+    if not isinstance(child, asyncio.Task):
+        return False
+    task: Any = child
+    # `gather` clears this flag in the tasks that it creates.
+    if task._log_destroy_pending or isinstance(task._fut_waiter, asyncio.Task):
+        return True
+    return _may_be_shared(task._fut_waiter) or _is_in_wait_for_of_task(task.get_coro())
+
+
+def _is_in_wait_for_of_task(coroutine: Any) -> bool:
+    """Before Python 3.12, `wait_for` does not await its task, but passes a cancellation on."""
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if frame.f_code is _WAIT_FOR:
+            return isinstance(frame.f_locals.get("fut"), asyncio.Task)
+        coroutine = coroutine.cr_await
+    return False
+
+
 def _is_unstarted(future: Any) -> bool:
     coroutine = future.get_coro() if isinstance(future, asyncio.Task) else None
     is_active = getattr(coroutine, "cr_await", None) or getattr(coroutine, "cr_running", False)
@@ -150,18 +189,10 @@ def _context_of(task: Any) -> Context | None:
     return next((it for wake, it in callbacks if getattr(wake, "__self__", None) is task), None)
 
 
-@cache
-def watch_gathers(note: Callable[[Any], None]) -> None:
-    """Pass the future of each `gather` to `note`, and to the enclosing blocks."""
-    initialize = _GatheringFuture.__init__
-
-    def initialize_and_note(gathering: Any, *args: Any, **kwargs: Any) -> None:
-        initialize(gathering, *args, **kwargs)
-        note(gathering)
-        for gathers in _of_blocks.get():
-            gathers.note(gathering)
-
-    _GatheringFuture.__init__ = initialize_and_note
+def note_in_blocks(gathering: Any) -> None:
+    """Pass the future of a `gather` to the enclosing blocks."""
+    for gathers in _of_blocks.get():
+        gathers.note(gathering)
 
 
 def begin_block(name: str) -> Gathers:

@@ -20,10 +20,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from .._base.exit_sequence import Stage, at_exit
+from .._base.exit_sequence import Stage, at_exit, is_application_running, run_stage
 from .._base.forks import live_members
 from .._base.timeouts import with_timeout
 from .._exceptions import ServiceClosed
+from .hooks import before_executors_stop
 from .native_threads import Mailbox, mailbox, native, start_thread
 from .threads import waiting_in_thread
 
@@ -250,6 +251,7 @@ class LoopThread:
         # Bypass the application's event loop policy, which may create special loops.
         loop = asyncio.SelectorEventLoop()
         at_exit(Stage.DRAIN, self, LoopThread._exit)
+        before_executors_stop(self._exit_early)
         with self._lock:
             self._loop, callers = loop, self._first_callers
         for started in callers:
@@ -265,6 +267,12 @@ class LoopThread:
     def close_at_exit(self, part: Any) -> None:
         """Call `await part.close()` at exit, if the object still exists."""
         self._open[id(part)] = part
+
+    def _exit_early(self) -> None:
+        """Drain while steps can use executors. An idle service stays open for `atexit` handlers."""
+        parts = [it for it in live_members(self._open) if hasattr(it, "_has_work")]
+        if parts and not is_application_running() and any(it._has_work() for it in parts):
+            run_stage(Stage.DRAIN)
 
     def _exit(self, deadline: float) -> None:
         if (loop := self._loop) is None:

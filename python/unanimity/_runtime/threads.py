@@ -11,13 +11,11 @@ Saga steps and event handlers have a separate pool.
 
 from __future__ import annotations
 
-import asyncio
 import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
-from contextlib import suppress
 from typing import Any
 
 from .._base.contexts import contextmanager
@@ -47,28 +45,6 @@ def waiting_in_thread() -> Iterator[None]:
         yield
     finally:
         pool._mark_unblocked()
-
-
-def replace_thread(thread: Future[Any], loop: asyncio.AbstractEventLoop) -> None:
-    """Let asyncio's own executor have one more thread, until an abandoned one has ended.
-
-    It may have as few as five, and the whole program needs them, even to look up a host.
-    """
-    executor: Any = getattr(loop, "_default_executor", None)
-    # An executor that the program has created keeps its limit.
-    if getattr(executor, "_thread_name_prefix", None) != "asyncio":
-        return
-
-    def resize(change: int) -> None:
-        executor._max_workers += change
-
-    def ended(_: object) -> None:
-        # A closed loop has no executor.
-        with suppress(RuntimeError):
-            loop.call_soon_threadsafe(resize, -1)
-
-    resize(1)
-    thread.add_done_callback(ended)
 
 
 class Threads(Executor):

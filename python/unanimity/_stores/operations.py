@@ -9,7 +9,6 @@ reported.
 from __future__ import annotations
 
 import os
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
@@ -18,6 +17,7 @@ from inspect import iscoroutinefunction
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
+from .._base.log import calling_frame
 from .._engine import copy_within
 from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import copy_object
@@ -68,7 +68,6 @@ _Offered = TypeVar("_Offered", covariant=True)
 _type_of, _are_scalars = type, SCALARS.issuperset
 _EVENT_SOURCING_TYPES = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
 _CHOREOGRAPHY_TYPES = (CoordinationType.SAGA_CHOREOGRAPHY, CoordinationType.SAGA_CHOREOGRAPHY.value)
-_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120
 
 
 # Which stores have a method, for the error when it is called on the wrong kind of store.
@@ -515,13 +514,5 @@ class FieldCheck:
             warnings.warn(
                 f"the store '{store}' ignores the field {name!r} in the operation "
                 f"{operation.get('type')!r}; {advice}",
-                stacklevel=_levels_to_caller(),
+                stacklevel=calling_frame()[1],
             )
-
-
-def _levels_to_caller() -> int:
-    """Return the `stacklevel` of the first caller outside this package, for `warnings.warn`."""
-    levels, frame = 1, sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
-        levels, frame = levels + 1, frame.f_back
-    return levels

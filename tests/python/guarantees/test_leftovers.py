@@ -24,7 +24,7 @@ from unanimity import (
     PrepareResult,
     durable,
 )
-from unanimity._runtime import attempt, cleanup
+from unanimity._runtime import attempt, cleanup, gathers
 from waiting import PATIENCE, until
 
 
@@ -355,3 +355,52 @@ async def test_a_retry_waits_for_a_task_that_was_running_before_its_gather(monke
         return not tasks[0].cancel()
 
     assert await result_of(work)
+
+
+async def awaiting(task):
+    return await task
+
+
+SHARED_WAITS = {
+    "await": awaiting,
+    "wait_for": lambda task: asyncio.wait_for(task, 3600),
+    "gather": lambda task: awaiting(asyncio.gather(task)),
+    "own task": lambda task: asyncio.ensure_future(awaiting(asyncio.shield(task))),
+}
+
+
+@pytest.mark.parametrize("way", SHARED_WAITS)
+async def test_a_leftover_that_may_lead_to_shared_work_outlasts_the_others(way, monkeypatch):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.01)
+    may_load, results = asyncio.Event(), []
+    model = asyncio.ensure_future(may_load.wait())
+
+    async def hang():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            asyncio.get_running_loop().call_later(0.01, may_load.set)
+
+    async def work():
+        if not may_load.is_set():
+            results.append(SHARED_WAITS[way](model))
+            await asyncio.gather(results[0], hang(), fail())
+        return await model
+
+    assert await result_of(work, max_retries=1) is True
+    assert way != "own task" or not results[0].cancelled()
+
+
+@pytest.mark.parametrize("timeout", [None, 0.5])
+async def test_such_a_leftover_is_cancelled_in_the_end(timeout, monkeypatch):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.01)
+    monkeypatch.setattr(gathers, "_SHARED_SECONDS", 3600 if timeout else 0.05)
+    tasks = []
+
+    async def work():
+        if not tasks:
+            tasks.append(asyncio.ensure_future(asyncio.Event().wait()))
+            await asyncio.gather(tasks[0], fail())
+        return tasks[0].cancelled()
+
+    assert await result_of(work, timeout_seconds=timeout) is True

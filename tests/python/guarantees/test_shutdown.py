@@ -24,7 +24,7 @@ from unanimity import (
     ZooKeeperLockManager,
     durable,
 )
-from unanimity._runtime.thread_hooks import watch_threads
+from unanimity._runtime.hooks import watch_threads
 from unanimity.stores import MemoryStore
 from waiting import PATIENCE, until
 

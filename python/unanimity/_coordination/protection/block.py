@@ -21,7 +21,7 @@ from ..._base.contexts import asynccontextmanager, contextmanager
 from ..._base.ids import mint
 from ..._base.log import logger
 from ..._exceptions import InvalidRequest, LockError, UnanimityError
-from ..._runtime.attempt import noting_threads
+from ..._runtime.attempt import calling_deadline, noting_threads
 from ..._runtime.bridge import in_thread
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.gathers import Gathers, gathers_of_block
@@ -306,7 +306,7 @@ class Block:
         while True:
             if has_failed and self._gathers is not None:
                 # Cancelling immediately would leave their requests in flight.
-                await self._gathers.join(time.monotonic() + _SILENT_SECONDS)
+                await self._gathers.join(time.monotonic() + _SILENT_SECONDS, calling_deadline())
             threads = self._threads.copy().items()
             running = [it for it, waiter in threads if has_failed or waiter.cancelled()]
             if has_failed and self.lock.lent is not None:

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from ..._runtime.attempt import calling_attempt
+from ..._runtime.hooks import watch_thread_pools
 from ..._runtime.loop_thread import waiting_thread
-from ..._runtime.thread_hooks import watch_starts
 from .activity import Threads, awaiting_futures, calling_thread, is_idle
 
 # After this long, work passes its starter, which may be polling for it.
@@ -72,7 +72,7 @@ class Member:
 
     def open(self) -> None:
         """Begin to hold back the checkpoints of the block's step."""
-        watch_starts(_carried)
+        watch_thread_pools(_carried)
         self.is_open = True
         _open.append(self)
 
@@ -112,7 +112,7 @@ class Holder(Member):
         ended = [it for it in _around.get() if isinstance(it, Holder) and not it.callers]
         _around.set((*(it for it in _around.get() if it not in ended), self))
         if any(isinstance(it, int) for it in self.callers):
-            watch_starts(_carried)
+            watch_thread_pools(_carried)
             _holders_with_threads.add(self)
 
     def end(self) -> None:

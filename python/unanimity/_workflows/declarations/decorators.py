@@ -47,6 +47,7 @@ from ..._values import module_of
 from ..._values.masking.frame_secrets import HasOwnAttributes
 from ..._values.type_hints.annotations import signature_of
 from ..._values.type_hints.argument_binding import CallForm
+from ..replay.asyncio_patches import number_gathers
 from ..replay.code_fingerprints import fingerprint
 from ..replay.context_variables import IS_DYNAMIC_TOOL, unrecorded
 from ..replay.recorded_values import Shape
@@ -453,6 +454,7 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         look_like(self, function)
         self._set_name(name)
         watch_threads()
+        number_gathers()
 
     def _set_name(self, name: str) -> None:
         self.name, self.store_name = name, store_name(name)

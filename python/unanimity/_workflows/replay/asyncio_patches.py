@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..._base.log import logger
 from ..._exceptions import InvalidUse
+from ..._runtime.hooks import hash_gathers
 from ..._values.tracebacks import report_of
 
 if TYPE_CHECKING:
@@ -187,11 +188,8 @@ class RunFuture(asyncio.Future[Any]):
 
 
 def number_gathers() -> None:
-    """Include the futures of `asyncio.gather`, which does not ask the loop for them.
-
-    Those of other event loops keep their hashes.
-    """
-    asyncio.tasks._GatheringFuture.__hash__ = _stable_hash  # type: ignore[attr-defined]
+    """Include the futures of `asyncio.gather`. Those of other event loops keep their hashes."""
+    hash_gathers(_stable_hash)
 
 
 # ---- async generators ----------------------------------------------------------------------------

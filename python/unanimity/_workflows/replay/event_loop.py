@@ -30,7 +30,6 @@ from .asyncio_patches import (
     calling_group,
     calling_wait_for,
     given_to_as_completed,
-    number_gathers,
     prefer_cancellation,
 )
 
@@ -48,8 +47,6 @@ _BLOCKING_SECONDS = 0.5
 _REPORTED: set[str] = set()
 
 _STEP_HINT = "move it into a function with @durable.step, and await that function"
-
-number_gathers()
 
 
 class NeverIdle(BaseException):

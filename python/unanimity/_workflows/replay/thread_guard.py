@@ -1,22 +1,20 @@
 """Rejects a step in a thread that works for a workflow function, where it would not be recorded.
 
-A thread does not inherit context variables, and Python has no hook for handing work to one. So
-`Thread.start` and `ThreadPoolExecutor.submit` are wrapped, to note the calling run or attempt.
-Invariant: the wrappers change nothing else, so a workflow can use libraries that start threads.
+A thread does not inherit context variables, so its function is wrapped to note the calling run or
+attempt. Invariant: that changes nothing else, so a workflow can use libraries that start threads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from functools import cache, partial, wraps
-from threading import Thread, local
+from functools import partial
+from threading import Thread
 from typing import Any
 from weakref import ref
 
 from ..._runtime.attempt import CURRENT, THREAD_ORIGIN, calling_attempt
-from ..._runtime.thread_hooks import replace_run
+from ..._runtime.hooks import is_submitting, watch_starts
 from .context_variables import (
     CURRENT_TASK,
     IS_UNRECORDED,
@@ -30,7 +28,6 @@ _PATCH = "unanimity.no steps in threads"
 # Whether it is working for a step that was called as an ordinary function.
 _IS_PLAIN = ContextVar("unanimity_thread_is_plain", default=False)
 keep_from_steps(THREAD_ORIGIN, _IS_PLAIN)
-_this_thread = local()
 
 
 def calling_task() -> RunningTask | None:
@@ -55,37 +52,19 @@ def check_thread(step: str) -> None:
         )
 
 
-@cache
 def watch_threads() -> None:
-    """Install the wrappers, once."""
-    start: Callable[..., None] = Thread.start
-    submit: Callable[..., Any] = ThreadPoolExecutor.submit
-
-    @wraps(start)
-    def start_for_run(thread: Thread, /, *args: Any, **kwargs: Any) -> None:
-        # A pool's threads also work for other callers.
-        if not getattr(_this_thread, "is_submitting", False) and (call := _caller()) is not None:
-            replace_run(thread, partial(call, thread.run))
-        return start(thread, *args, **kwargs)
-
-    @wraps(submit)
-    def submit_for_run(pool: ThreadPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
-        if not args or (call := _caller()) is None:
-            return submit(pool, *args, **kwargs)
-        _this_thread.is_submitting = True
-        try:
-            return submit(pool, partial(call, args[0]), *args[1:], **kwargs)
-        finally:
-            _this_thread.is_submitting = False
-
-    Thread.start = start_for_run  # type: ignore[assignment, method-assign]
-    ThreadPoolExecutor.submit = submit_for_run  # type: ignore[assignment, method-assign]
+    """Begin to note for which run or attempt each thread is working."""
+    watch_starts(_for_caller)
 
 
-def _caller() -> Callable[..., Any] | None:
-    """Return a function that calls another on behalf of the current run or step, if any."""
+def _for_caller(function: Callable[..., Any], thread: Thread | None) -> Callable[..., Any]:
+    """Make a function run on behalf of the current run or step, if any."""
+    if thread is not None and is_submitting():
+        return function
     origin, is_plain = _origin(), is_unrecorded()
-    return None if origin is None and not is_plain else partial(_call_for, origin, is_plain)
+    if origin is None and not is_plain:
+        return function
+    return partial(_call_for, origin, is_plain, function)
 
 
 def _origin() -> object:

@@ -7,11 +7,10 @@ variable refers to it, and competes for the runs and the schedules of their jour
 from __future__ import annotations
 
 import os
-import sys
 from typing import TYPE_CHECKING, Any, cast
 
 from ..._base.journal_address import is_postgres_journal
-from ..._base.log import warn_user
+from ..._base.log import calling_frame, warn_user
 from ..._coordination.internals import Internals
 from ..._stores.leases import live_services
 from ..replay.code_fingerprints import fingerprint_of_workflow, is_same_definition
@@ -22,9 +21,7 @@ if TYPE_CHECKING:
 
 def place_of_caller() -> str:
     """Return the file and the line at which the program has called the package."""
-    frame = sys._getframe(1)
-    while frame.f_back and str(frame.f_globals.get("__name__")).startswith("unanimity."):
-        frame = frame.f_back
+    frame, _ = calling_frame()
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
