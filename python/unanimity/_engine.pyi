@@ -18,6 +18,7 @@ from ._types import CoordinationRequest, CoordinationResult, Event, LockType
 __all__ = [
     "execute_in_postgres",
     "postgres_pool_mode",
+    "postgres_schemas",
     "read_postgres_locks",
     "HELD_LOCKS_KEY",
     "HISTORY_KEY",
@@ -148,6 +149,7 @@ __all__ = [
     "Task",
     "is_small",
     "run_plan",
+    "Query",
     "QueueMirror",
     "Waits",
     "digest_of_call",
@@ -180,6 +182,7 @@ def copy_value(
     /,
 ) -> Any: ...
 def is_postgres_address(text: str) -> bool: ...
+def postgres_schemas(dsn: str) -> list[str]: ...
 def libpq_address(text: str, what: str) -> str: ...
 def secrets_in(text: bytes) -> list[bytes]: ...
 
@@ -315,6 +318,7 @@ class NativeStore:
         future: Future[tuple[list[dict[str, Any]], dict[str, str]] | ManyRows],
         statement: str,
         given: Sequence[Any],
+        query: Query,
     ) -> None: ...
     def clear(
         self, bridge: Bridge, future: Future[None], transactions: list[tuple[str, list[str]]]
@@ -338,6 +342,12 @@ class ManyRows:
     def read(self) -> tuple[list[dict[str, Any]], dict[str, str]]: ...
 
 @final
+class Query:
+    def __new__(cls) -> Query: ...
+    def cancel(self) -> None: ...
+    def is_running(self) -> bool: ...
+
+@final
 class RowSnapshot:
     def take(self, bridge: Bridge, future: Future[None]) -> None: ...
     def fetch(
@@ -346,6 +356,7 @@ class RowSnapshot:
         future: Future[tuple[list[dict[str, Any]], dict[str, str]] | ManyRows],
         statement: str,
         given: Sequence[Any],
+        query: Query,
     ) -> None: ...
     def close(self) -> None: ...
 

@@ -145,6 +145,7 @@ _parent_stores: list[_engine.NativeStore] = []
 def _detach_after_fork() -> None:
     """In a forked child, detach the parent's stores without closing them."""
     for store in live_members(_instances):
+        vars(store).pop("_queries", None)
         if "_native" in vars(store):
             _parent_stores.append(vars(store).pop("_native"))
 
@@ -331,6 +332,8 @@ class SqlStore(ReadsRows, NativeStore):
     _native: _engine.NativeStore
     _dialects: tuple[str, ...]
     """The SQLAlchemy dialect names of the database."""
+    _schemas: Sequence[str] = ()
+    """The schemas that the store's address names."""
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
         """Return the object whose methods add this store's operations to a transaction.
@@ -343,7 +346,7 @@ class SqlStore(ReadsRows, NativeStore):
 
     def _snapshot(self) -> RowSnapshot:
         """Return a snapshot object. The snapshot itself is taken later."""
-        return RowSnapshot(self._native.snapshot())
+        return RowSnapshot(self._native.snapshot(), self._queries)
 
     async def outbox(self, connection: Any, request: CoordinationRequest) -> None:
         """Save a request, so that a service runs it after your own database transaction commits.
@@ -361,7 +364,7 @@ class SqlStore(ReadsRows, NativeStore):
         """
         from ._stores.sql.outbox import write_intent
 
-        await write_intent(connection, request, self._dialects)
+        await write_intent(connection, request, self._dialects, self._schemas)
 
     def after_commit(self, connection: Any, coordination_id: str | None = None) -> OutboxBlock:
         """Return an `async with` block whose operations run after your SQL transaction commits.
@@ -637,6 +640,7 @@ class PostgresStore(SqlStore, _OffersRows):
         )
         super().__init__(native, name)
         self.last_resource = last_resource
+        self._schemas = _engine.postgres_schemas(dsn)
 
     async def nearest(
         self,

@@ -93,7 +93,7 @@ mod _engine {
     #[pymodule_export]
     use crate::service::postgres::{
         execute_in_postgres, libpq_address, migrate_postgres, postgres_ddl, postgres_pool_mode,
-        read_postgres_locks, restore_postgres_journal,
+        postgres_schemas, read_postgres_locks, restore_postgres_journal,
     };
     #[pymodule_export]
     use crate::service::reader::{JournalReader, make_operations_view, revive_journal};
@@ -105,6 +105,8 @@ mod _engine {
     use crate::service::whole_reads::WholeRead;
     #[pymodule_export]
     use crate::stores::native::{ManyRows, NativeStore, files_prepared};
+    #[pymodule_export]
+    use crate::stores::query::Query;
     #[pymodule_export]
     use crate::stores::snapshots::RowSnapshot;
     #[pymodule_export]
@@ -152,6 +154,7 @@ mod _engine {
         crate::observe::logging::start();
         // No other thread can fork during this call, because this one holds the GIL.
         unanimity::db::sqlite::initialize();
+        crate::once::begin_import(module)?;
         crate::once::fill_cells_of_pyo3(module.py())?;
         module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
         module.add("RUN_KEY", notes::RUN_KEY)?;

@@ -21,6 +21,7 @@ const NAMES: [(&str, &str); 14] = [
     ("PostgreSQL", "migrate_postgres"),
     ("PostgreSQL", "postgres_ddl"),
     ("PostgreSQL", "postgres_pool_mode"),
+    ("PostgreSQL", "postgres_schemas"),
     ("PostgreSQL", "read_postgres_locks"),
     ("PostgreSQL", "restore_postgres_journal"),
 ];

@@ -7,31 +7,61 @@
 //! holds the GIL throughout, so no other Python thread can fork at that point.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
-/// A value that is set once. Racing threads each create a value, and the first one wins.
-pub(crate) struct OnceCell<T>(OnceLock<T>);
+/// How many times the process has imported this module. Each import comes with new Python classes,
+/// whether it is in another interpreter, or follows a tool's removal of entries from `sys.modules`.
+static IMPORTS: AtomicUsize = AtomicUsize::new(0);
+const IMPORT_NUMBER: &str = "_IMPORT_NUMBER";
+
+/// Gives the module that is being imported a separate value in every cell.
+pub(crate) fn begin_import(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.setattr(IMPORT_NUMBER, IMPORTS.fetch_add(1, Ordering::Relaxed))
+}
+
+/// The number of the import that the calling interpreter has in `sys.modules`, or else the latest.
+#[cold]
+fn current_import(py: Python<'_>, latest: usize) -> usize {
+    let number = || -> PyResult<usize> {
+        let module = py.import("sys")?.getattr("modules")?.get_item("unanimity._engine")?;
+        module.getattr(IMPORT_NUMBER)?.extract()
+    };
+    number().unwrap_or(latest)
+}
+
+/// A value that is set once for each import. Racing threads each create one, and the first wins.
+pub(crate) struct OnceCell<T> {
+    value: OnceLock<T>,
+    next_import: OnceLock<Box<Self>>,
+}
 
 impl<T> OnceCell<T> {
     pub(crate) const fn new() -> Self {
-        Self(OnceLock::new())
+        Self { value: OnceLock::new(), next_import: OnceLock::new() }
     }
 
     /// Returns the value, initializing it with `make` if necessary.
     #[inline]
     pub(crate) fn get_or_try_init(
         &self,
-        _: Python<'_>,
+        py: Python<'_>,
         make: impl FnOnce() -> PyResult<T>,
     ) -> PyResult<&T> {
-        if let Some(value) = self.0.get() {
+        let mut cell = self;
+        if let latest @ 1.. = IMPORTS.load(Ordering::Relaxed).saturating_sub(1) {
+            for _ in 0..current_import(py, latest) {
+                cell = cell.next_import.get_or_init(|| Box::new(Self::new()));
+            }
+        }
+        if let Some(value) = cell.value.get() {
             return Ok(value);
         }
         // A value that loses the race is dropped outside the lock.
-        let _ = self.0.set(make()?);
-        Ok(self.0.get().expect("it was set"))
+        let _ = cell.value.set(make()?);
+        Ok(cell.value.get().expect("it was set"))
     }
 }
 

@@ -1,7 +1,8 @@
 """The shutdown of a service, which has one order and one deadline.
 
 1. Drain: reject new work, and let running work continue until the deadline.
-2. Stop: start nothing, cancel the attempts, and hand over all work that has none.
+2. Stop: start nothing, cancel the attempts, and hand over all work that has none. Queries are
+   cancelled at the deadline, unless another service uses their store.
 3. Once the last attempt has ended, close the journal, and release the locks and native stores.
 4. Close the components that the service has built, and the stores that no other service uses.
 
@@ -25,7 +26,10 @@ from .._runtime import bridge
 from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.threads import NoThread
 from .._stores import PythonStore, is_async, own_method
-from .._stores.leases import release_leases
+from .._stores.leases import leased_by_others, release_leases
+from .._stores.names import _unwrapped
+from .._stores.sql.queries import end_queries
+from .._stores.sql.row_reads import ReadsRows
 from .adapters import store_for_engine
 
 if TYPE_CHECKING:
@@ -54,6 +58,7 @@ class Shutdown:
     def __init__(self, loop: asyncio.AbstractEventLoop, seconds: float) -> None:
         """Prepare a shutdown that drains for this long."""
         self._loop, self._seconds = loop, seconds
+        self._deadline = 0.0
         self._coordinator: Coordinator | None = None
         self._task: asyncio.Future[None] | None = None
         self._hurried, self._stopped, self._attempts_ended, self._journal_closed = (
@@ -128,6 +133,7 @@ class Shutdown:
                 service._coordinator.cancel_start()
                 await asyncio.wait([service._started])
                 if not service._has_failed_start():
+                    self._deadline = self._loop.time() + self._seconds
                     self._drain(service)
                     await asyncio.wait(
                         [self._attempts_ended, self._hurried],
@@ -145,6 +151,8 @@ class Shutdown:
             self._hurry()
             await asyncio.wait([self._stopped])
             await asyncio.wait([self._attempts_ended], timeout=_CLEANUP_SECONDS)
+        if self._coordinator is not None:
+            await self._end_queries(service)
         if self._coordinator is None or self._attempts_ended.done():
             return await self._release(service)
         self.was_cut_short = True
@@ -154,6 +162,14 @@ class Shutdown:
                 "process takes over its work until it ends or this process exits"
             )
         run_later(self._release(service))
+
+    async def _end_queries(self, service: ServiceCore) -> None:
+        in_use = leased_by_others(service)
+        own = (_unwrapped(it) for it in service.stores.values() if id(it) not in in_use)
+        await end_queries(
+            (it._queries for it in own if isinstance(it, ReadsRows)),
+            lambda: not self._hurried.done() and self._loop.time() < self._deadline,
+        )
 
     async def _release(self, service: ServiceCore) -> None:
         _WAITING.set((*_WAITING.get(), self))

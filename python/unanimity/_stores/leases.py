@@ -45,7 +45,13 @@ def take_leases(service: StoreUser) -> None:
 def release_leases(service: StoreUser) -> set[int]:
     """Unregister a service, and return the ids of the objects that others still use."""
     _services.discard(service)
-    return {id(it) for other in live_members(_services) for it in other._leased()}
+    return leased_by_others(service)
+
+
+def leased_by_others(service: StoreUser) -> set[int]:
+    """Return the ids of the objects that other services use."""
+    others = (it for it in live_members(_services) if it is not service)
+    return {id(it) for other in others for it in other._leased()}
 
 
 async def close_after_services(part: object, close: Callable[[], Awaitable[object]]) -> None:

@@ -3,6 +3,7 @@
 //!
 //! Each module is self-contained, and does not depend on protocols, stores or databases.
 
+pub mod cancellation;
 pub mod clock;
 pub mod failpoint;
 pub mod histogram;

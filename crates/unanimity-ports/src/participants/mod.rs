@@ -68,6 +68,7 @@ pub mod workflows;
 #[allow(dead_code, reason = "shared by several test programs")]
 mod test_kit;
 
+use crate::base::cancellation::Cancellation;
 #[cfg(test)]
 use crate::base::seed::seed;
 pub use parameters::NAMED_PARAMETERS;
@@ -373,7 +374,18 @@ pub trait RowSnapshot: Send + Sync {
     fn take(&self, reply: StoreReply<()>);
 
     /// Runs a read-only statement against the snapshot.
-    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>);
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+        self.fetch_until(statement, parameters, Cancellation::default(), reply);
+    }
+
+    /// Like [`Participant::fetch_until`]. The snapshot stays open after a cancellation.
+    fn fetch_until(
+        &self,
+        statement: String,
+        parameters: Vec<Value>,
+        until: Cancellation,
+        reply: StoreReply<Rows>,
+    );
 }
 
 /// One page of the committed keys of a key-value store.
@@ -521,7 +533,12 @@ pub trait Participant: Send + Sync {
     }
 
     /// Reads committed rows with a read-only statement.
-    fn fetch(&self, _statement: String, _parameters: Vec<Value>, reply: StoreReply<Rows>) {
+    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+        self.fetch_until(statement, parameters, Cancellation::default(), reply);
+    }
+
+    /// Like [`Self::fetch`], but a cancellation stops the statement, and then the call fails.
+    fn fetch_until(&self, _: String, _: Vec<Value>, _: Cancellation, reply: StoreReply<Rows>) {
         reply.send(Err(ParticipantError::new("this store does not support SQL statements")));
     }
 

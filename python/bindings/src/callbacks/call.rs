@@ -453,9 +453,10 @@ fn tokens<'py>(py: Python<'py>, fences: &[Fence]) -> PyResult<Bound<'py, PyDict>
 }
 
 impl PendingCall {
-    /// Describes the call, such as "store 'payments': `prepare_transaction()`".
-    fn origin(&self) -> String {
-        format!("{}: {}()", self.method.owner, self.method.name)
+    /// The method that has raised an error. A wrapper that calls another one notes its name there.
+    fn raiser_of(&self, error: &Bound<'_, PyAny>) -> String {
+        let noted = error.getattr("__dict__").and_then(|it| it.get_item("_unanimity_method"));
+        noted.and_then(|it| it.extract()).unwrap_or_else(|_| self.method.name.to_owned())
     }
 
     /// Sends the result to the reply. Fails only with an exit exception, such as Ctrl-C.
@@ -520,7 +521,7 @@ impl PendingCall {
             }
         };
         let (owner, traced) = (self.method.owner.as_str(), self.traced.as_ref());
-        let arguments = (owner, self.method.name, id, error, step, traced);
+        let arguments = (owner, self.raiser_of(error), id, error, step, traced);
         let reported = REPORT.get(error.py()).and_then(|it| it.call1(arguments)?.extract());
         reported
             .inspect_err(|problem| tracing::warn!("could not log a store's error: {problem}"))
@@ -535,7 +536,8 @@ impl PendingCall {
             let text = error.str().map_or_else(|_| String::new(), |text| text.to_string());
             (false, format!("{kind}: {text}"), String::new())
         });
-        let message = format!("{} raised {described}", self.origin());
+        let message =
+            format!("{}: {}() raised {described}", self.method.owner, self.raiser_of(error));
         if let Some(caller) = Caller::of(self.attachment.as_ref()) {
             let mut cause = lock(&caller.cause);
             // An earlier attempt may have failed for another reason, and its step may be done.

@@ -24,6 +24,13 @@ pub(crate) fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<
         .map_err(|reason| errors::config(py, format!("the address of {what} {reason}")))
 }
 
+/// The schemas that a PostgreSQL address names, in order.
+#[pyfunction]
+pub(crate) fn postgres_schemas(py: Python<'_>, dsn: &str) -> PyResult<Vec<String>> {
+    let server = postgres::Server::parse(dsn, "the store");
+    Ok(server.map_err(|error| errors::config(py, error.to_string()))?.schemas())
+}
+
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
 /// `JournalReader.backup`.
 #[pyfunction]

@@ -24,6 +24,7 @@ use unanimity::participants::{
 use unanimity::protocol::token_floor::TokenFloor;
 
 use crate::errors;
+use crate::stores::query::Query;
 use crate::stores::snapshots::RowSnapshot;
 use crate::stores::store_kinds;
 use crate::stores::store_lease::SharedStore;
@@ -190,6 +191,7 @@ impl NativeStore {
         self.ask(bridge, future, make, |reply| self.store.keys(prefix, cursor, reply))
     }
 
+    #[expect(clippy::too_many_arguments, reason = "the Python method's parameters")]
     fn fetch(
         &self,
         py: Python<'_>,
@@ -197,11 +199,13 @@ impl NativeStore {
         future: Py<PyAny>,
         statement: String,
         given: &Bound<'_, PyAny>,
+        query: &Query,
     ) -> PyResult<()> {
         self.open(py)?;
         let values = parameters(py, given)?;
         let reply = reply_of((&bridge.get().shared, future), &self.name, fetched);
-        py.detach(|| self.store.fetch(statement, values, reply));
+        let (until, reply) = query.start(reply);
+        py.detach(|| self.store.fetch_until(statement, values, until, reply));
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use unanimity::participants::{self, ParticipantError, Rows};
 
 use crate::errors;
 use crate::stores::native::{fetched, parameters, reply_of};
+use crate::stores::query::Query;
 use crate::threading::bridge::Bridge;
 use crate::threading::runtime;
 
@@ -48,6 +49,7 @@ impl RowSnapshot {
         Ok(())
     }
 
+    #[expect(clippy::too_many_arguments, reason = "the Python method's parameters")]
     fn fetch(
         &self,
         py: Python<'_>,
@@ -55,11 +57,13 @@ impl RowSnapshot {
         future: Py<PyAny>,
         statement: String,
         given: &Bound<'_, PyAny>,
+        query: &Query,
     ) -> PyResult<()> {
         let (snapshot, values) = (self.open(py)?, parameters(py, given)?);
         let bridge = &bridge.get().shared;
         let reply = reply_of((bridge, future), &self.store, |py, found: Rows| fetched(py, found));
-        py.detach(|| snapshot.fetch(statement, values, reply));
+        let (until, reply) = query.start(reply);
+        py.detach(|| snapshot.fetch_until(statement, values, until, reply));
         Ok(())
     }
 

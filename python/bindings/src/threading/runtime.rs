@@ -8,7 +8,7 @@
 use std::cell::RefCell;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, Once, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -336,8 +336,10 @@ pub(crate) fn check_process(py: Python<'_>, what: &str, pid: u32) -> PyResult<()
 
 /// Registers the handlers for forks and for the exit.
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    // After a second import, a second handler would wait for the locks that the first one holds.
+    static AT_FORK: Once = Once::new();
+    AT_FORK.call_once(|| process::at_fork(before_fork, after_fork_in_parent, after_fork_in_child));
     let py = module.py();
-    process::at_fork(before_fork, after_fork_in_parent, after_fork_in_child);
     // Exit handlers run in reverse order, so import `logging` first to keep it open for the last
     // records.
     py.import("logging")?;

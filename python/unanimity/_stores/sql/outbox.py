@@ -7,7 +7,8 @@ because after the user's commit only an operator could fix it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from ..._base.formatting import normalized_level
@@ -23,6 +24,7 @@ from ..drivers.connections import (
 )
 from .outbox_check import check_for_outbox
 
+_TABLE = "unanimity_outbox"
 _COLUMNS = (
     "INSERT INTO unanimity_outbox (id, coordination_type, participating_stores, operations, "
     "timeout_seconds, consistency_level, metadata) VALUES "
@@ -51,6 +53,9 @@ _TABLE_EXISTS = {
         "WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'unanimity_outbox'"
     ),
 }
+_SELECT_TABLE = (
+    "SELECT 1 FROM pg_tables WHERE tablename = 'unanimity_outbox' AND schemaname = CAST(? AS text)"
+)
 # The error codes for a missing table in PostgreSQL and in MySQL.
 _UNDEFINED_TABLE = "42P01"
 _NO_SUCH_TABLE = 1146
@@ -68,11 +73,15 @@ class SqlStore(Protocol):
 
 
 async def write_intent(
-    connection: Any, request: CoordinationRequest, dialects: tuple[str, ...] = tuple(_STORES)
+    connection: Any,
+    request: CoordinationRequest,
+    dialects: tuple[str, ...] = tuple(_STORES),
+    schemas: Sequence[str] = (),
 ) -> None:
     """Write one request in the connection's open transaction.
 
-    `dialects` lists the allowed databases, by SQLAlchemy dialect name.
+    `dialects` lists the allowed databases, by SQLAlchemy dialect name. The outbox is in the first
+    of the `schemas` that has one. Without any, the connection's search path decides.
     """
     if not isinstance(request, CoordinationRequest):
         raise TypeError(f"request must be a CoordinationRequest, got {type(request).__name__}")
@@ -99,18 +108,36 @@ async def write_intent(
             traced_metadata(dict(request.metadata or {})), "metadata", for_jsonb=is_postgres
         ),
     )
+    insert = _POSTGRES_INSERT if is_postgres else _INSERT
+    if schemas:
+        insert = insert.replace(_TABLE, await _table_in(driver, schemas), 1)
     for note in BEFORE_WRITE.copy():
         note(request.coordination_id)
     try:
-        await driver.row(_POSTGRES_INSERT if is_postgres else _INSERT, *values)
+        await driver.row(insert, *values)
     except Exception as error:
         if not _lacks_table(driver, error):
             raise
+        where = f" in the schema {', '.join(schemas)} of the store's address" if schemas else ""
         raise ConfigError(
-            "this database has no table unanimity_outbox; start a service whose "
+            f"this database has no table unanimity_outbox{where}; start a service whose "
             f"{_STORES[driver.dialect]} has serves_outbox=True, which creates the table and "
             "processes the outbox"
         ) from error
+
+
+async def _table_in(driver: OpenConnection, schemas: Sequence[str]) -> str:
+    """Return the qualified name of the outbox. The last schema needs no query."""
+    for schema in schemas[:-1]:
+        if await driver.row(_SELECT_TABLE, schema) is not None:
+            return _qualified(schema)
+    return _qualified(schemas[-1])
+
+
+def _qualified(schema: str) -> str:
+    # The escapes keep a driver from taking a character of the name for a placeholder.
+    name = re.sub(r"[^\w ]", lambda it: f"\\+{ord(it[0]):06x}", schema)
+    return f'{"" if name == schema else "U&"}"{name}".{_TABLE}'
 
 
 def _lacks_table(driver: OpenConnection, error: Exception) -> bool:

@@ -9,7 +9,9 @@ from typing import Any
 
 from ... import _engine
 from ..._base.contexts import asynccontextmanager
+from ..._base.forks import cached_property
 from ..._runtime.bridge import call_engine
+from .queries import Queries
 from .values import typed_rows
 
 # The snapshot that the current task's queries use, by the `id` of its store.
@@ -21,10 +23,15 @@ class ReadsRows:
 
     _native: _engine.NativeStore | _engine.RowSnapshot
 
+    @cached_property
+    def _queries(self) -> Queries:
+        return Queries()
+
     async def fetch(self, statement: str, parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
         """Run a query on committed data, and return a dict for each row.
 
         Dates, decimals and UUIDs are returned as strings. To get Python types, use `fetch_typed`.
+        If the caller is cancelled, the query is cancelled in the database too.
 
         Args:
             statement: The query. Its placeholders are `$1`, `$2` and so on in PostgreSQL, and `?`
@@ -56,9 +63,9 @@ class ReadsRows:
         make: Callable[[list[dict[str, Any]], dict[str, str]], list[dict[str, Any]]],
     ) -> list[dict[str, Any]]:
         source = _PINNED.get({}).get(id(self), self)
-        found: tuple[list[dict[str, Any]], dict[str, str]] | _engine.ManyRows = await call_engine(
-            source._native.fetch, statement, parameters
-        )
+        found: tuple[list[dict[str, Any]], dict[str, str]] | _engine.ManyRows
+        with self._queries.running() as query:
+            found = await call_engine(source._native.fetch, statement, parameters, query)
         if isinstance(found, tuple):
             return make(*found)
         many = found
@@ -70,9 +77,9 @@ class RowSnapshot(ReadsRows):
 
     _native: _engine.RowSnapshot
 
-    def __init__(self, native: _engine.RowSnapshot) -> None:
+    def __init__(self, native: _engine.RowSnapshot, queries: Queries) -> None:
         """Wrap a native snapshot that has not been taken yet."""
-        self._native = native
+        self._native, self._queries = native, queries
 
     async def _take(self) -> None:
         """Take the snapshot now."""
@@ -89,7 +96,9 @@ async def pinned(stores: Iterable[Any]) -> AsyncIterator[None]:
     token = _PINNED.set(snapshots)
     try:
         for store in stores:
-            snapshots[id(store)] = RowSnapshot(store._native.snapshot(is_brief=True))
+            snapshots[id(store)] = RowSnapshot(
+                store._native.snapshot(is_brief=True), store._queries
+            )
             await snapshots[id(store)]._take()
         yield
     finally:

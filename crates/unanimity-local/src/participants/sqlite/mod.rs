@@ -52,6 +52,7 @@ use super::{
     ParticipantError, PrepareCall, RowSnapshot, Rows,
 };
 use super::{StoreReply, barrier};
+use crate::base::cancellation::Cancellation;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::{self, FileId};
@@ -363,7 +364,13 @@ impl Participant for SqliteStore {
         self.submit(CLEAR_TIMEOUT, Job::Clear { ended, reply });
     }
 
-    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+    fn fetch_until(
+        &self,
+        statement: String,
+        parameters: Vec<Value>,
+        until: Cancellation,
+        reply: StoreReply<Rows>,
+    ) {
         if let Err(error) = self.claim() {
             return reply.send(Err(error));
         }
@@ -374,8 +381,8 @@ impl Participant for SqliteStore {
                 let used_before = lock(&idle).pop();
                 used_before.map_or_else(|| open_reader(&path), Ok)
             });
-            let rows = connection.and_then(|connection| {
-                let rows = statement::query(&connection, &statement, &parameters);
+            let rows = connection.and_then(|mut connection| {
+                let rows = statement::query_until(&mut connection, &statement, &parameters, &until);
                 lock(&idle).push(connection);
                 rows
             });

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use rusqlite::Connection;
 
 use super::{check_file, open_reader, statement};
+use crate::base::cancellation::Cancellation;
 use crate::base::sync::lock;
 use crate::base::system::FileId;
 use crate::model::value::Value;
@@ -64,9 +65,15 @@ impl RowSnapshot for SqliteSnapshot {
         });
     }
 
-    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+    fn fetch_until(
+        &self,
+        statement: String,
+        parameters: Vec<Value>,
+        until: Cancellation,
+        reply: StoreReply<Rows>,
+    ) {
         self.run(reply, move |open| match open {
-            Some(connection) => statement::query(connection, &statement, &parameters),
+            Some(connection) => statement::query_until(connection, &statement, &parameters, &until),
             None => Err("the snapshot could not be taken".to_owned()),
         });
     }

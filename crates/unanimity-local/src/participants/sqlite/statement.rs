@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::decimals::{self, with_casts};
 use super::foreign_keys;
 use super::schema::TABLES;
+use crate::base::cancellation::{CANCELLED, Cancellation};
 use crate::db::sqlite::forget_last_rowid;
 use crate::model::operation::Operation;
 use crate::model::sql::{Kind, Syntax, tokens};
@@ -410,6 +411,26 @@ fn from_sql(value: ValueRef<'_>) -> Result<Value, &'static str> {
         },
         ValueRef::Blob(bytes) => Value::Bytes(bytes.to_vec()),
     })
+}
+
+/// Runs a read-only query, unless it is cancelled first. An open transaction stays open.
+pub(super) fn query_until(
+    connection: &mut Connection,
+    text: &str,
+    parameters: &[Value],
+    until: &Cancellation,
+) -> Result<Rows, String> {
+    // Unlike an interrupt, the handler cannot miss a statement that is only about to start.
+    const INSTRUCTIONS: i32 = 10_000;
+    if until.is_cancelled() {
+        return Err(CANCELLED.to_owned());
+    }
+    let flag = until.clone();
+    let handler = Some(move || flag.is_cancelled());
+    connection.progress_handler(INSTRUCTIONS, handler).map_err(|it| it.to_string())?;
+    let rows = query(connection, text, parameters);
+    connection.progress_handler(0, None::<fn() -> bool>).map_err(|it| it.to_string())?;
+    rows.map_err(|reason| if until.is_cancelled() { CANCELLED.to_owned() } else { reason })
 }
 
 /// Runs a read-only query.

@@ -41,6 +41,7 @@ use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
+use crate::participants::sql::pool::Connector as _;
 use crate::protocol::token_floor::TokenFloor;
 
 use self::engines::TablesWithoutXa;
@@ -161,16 +162,23 @@ async fn writer(pool: &Arc<Pool>) -> Result<Lease, String> {
 
 /// Cancels a connection's statement, or kills the connection.
 async fn kill(store: &Store, what: &str, connection: u64) {
-    if let Ok(mut lease) = store.pool.lease(Purpose::Delivery).await
+    // A query may outlast its pool.
+    if store.pool.is_closed() {
+        if let Ok(mut session) = store.pool.connector.open().await {
+            drop(text::kill(&mut session.conn, what, connection).await);
+        }
+    } else if let Ok(mut lease) = store.pool.lease(Purpose::Delivery).await
         && text::kill(&mut lease.session().conn, what, connection).await.is_ok()
     {
         lease.mark_clean();
     }
 }
 
-async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, StatementError> {
-    let lease = store.pool.lease(Purpose::Work).await;
-    let mut lease = lease.map_err(StatementError::Refused)?;
+async fn fetch(
+    lease: &mut Lease,
+    text: &str,
+    parameters: &[Value],
+) -> Result<Rows, StatementError> {
     lease.session().set(FETCH_LOCK_WAIT, true).await.map_err(|failure| failure.error)?;
     let read = execute_each(lease.session(), text, &[parameters], usize::MAX).await;
     lease.mark_clean();
@@ -187,6 +195,7 @@ impl Dialect for MySql {
     const SYNTAX: Syntax = Syntax::Mysql;
     const KEEPS_CONNECTIONS: bool = true;
     const HAS_STATEMENT_TIMEOUT: bool = false;
+    const REPEATS_LOST_QUERY: bool = true;
     const IS_READ_ONLY: &'static str = "@@global.read_only";
 
     fn refusal(statement: &str) -> Option<String> {
@@ -224,16 +233,12 @@ impl Dialect for MySql {
         Ok(Xids::new(cluster, name, &database))
     }
 
-    async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, QueryError> {
-        let rows = match fetch(store, text, parameters).await {
-            // The server may have restarted. Reads are safe to retry.
-            Err(error) if error.is_fatal() => {
-                store.pool.drop_idle();
-                fetch(store, text, parameters).await
-            }
-            rows => rows,
-        };
-        rows.map_err(|error| QueryError {
+    async fn fetch(
+        lease: &mut Lease,
+        text: &str,
+        parameters: &[Value],
+    ) -> Result<Rows, QueryError> {
+        fetch(lease, text, parameters).await.map_err(|error| QueryError {
             reason: format!("the query {}", error.reason()),
             is_lost: error.is_fatal(),
         })

@@ -37,6 +37,8 @@ pub trait Dialect:
     const KEEPS_CONNECTIONS: bool;
     /// Whether the server itself cancels a step's statement at the deadline.
     const HAS_STATEMENT_TIMEOUT: bool;
+    /// Whether a query is sent once more if its connection breaks, as after a restart.
+    const REPEATS_LOST_QUERY: bool = false;
     /// An expression that is true on a read-only server, such as a standby.
     const IS_READ_ONLY: &'static str;
 
@@ -82,7 +84,7 @@ pub trait Dialect:
 
     /// Reads committed rows.
     fn fetch(
-        store: &Store<Self>,
+        lease: &mut Lease<Self>,
         statement: &str,
         parameters: &[Value],
     ) -> impl Future<Output = Result<Rows, QueryError>> + Send;

@@ -12,6 +12,7 @@ mod cancellation;
 mod decision_row;
 mod dialect;
 pub mod fencing;
+mod fetch;
 pub mod generated_ids;
 pub mod habits;
 mod in_flight;
@@ -31,6 +32,7 @@ use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::base::cancellation::Cancellation;
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
@@ -48,6 +50,7 @@ use crate::protocol::token_floor::TokenFloor;
 
 pub use self::attempt::{Attempt, AttemptError};
 pub use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
+use self::fetch::Query;
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
@@ -65,7 +68,6 @@ pub type Lease<D> = pool::Lease<<D as Dialect>::Connector>;
 
 /// The timeout for calls that do not specify one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Keeps deadlines from overflowing the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 
@@ -389,22 +391,15 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     /// The server rejects any statement that writes.
-    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
-        self.store().answer(reply, |store| async move {
-            let rows = match S::Dialect::query_refusal(&statement, &parameters) {
-                Some(refusal) => Err(format!("the query {refusal}").into()),
-                None => timeout(FETCH_TIMEOUT, S::Dialect::fetch(&store, &statement, &parameters))
-                    .await
-                    .unwrap_or_else(|_| Err("the query timed out after 300 s".to_owned().into())),
-            };
-            let QueryError { reason, is_lost } = match rows {
-                Ok(rows) => return Ok(rows),
-                Err(error) => error,
-            };
-            let is_away =
-                is_lost || with_default_timeout(store.pool.connector.open()).await.is_err();
-            Err(ParticipantError { is_away, ..store.error("fetch from", &reason) })
-        });
+    fn fetch_until(
+        &self,
+        statement: String,
+        parameters: Vec<Value>,
+        until: Cancellation,
+        reply: StoreReply<Rows>,
+    ) {
+        let query = Query::new(statement, parameters, until);
+        self.store().answer(reply, |store| async move { query.run(&store).await });
     }
 
     fn snapshot(&self, is_brief: bool) -> Option<Box<dyn RowSnapshot>> {

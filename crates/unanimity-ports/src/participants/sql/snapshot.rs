@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
-use tokio::time::timeout;
 
+use super::fetch::Query;
 use super::pool::Purpose;
-use super::{Dialect, FETCH_TIMEOUT, Lease, Store, with_default_timeout};
+use super::{Dialect, Lease, Store, with_default_timeout};
+use crate::base::cancellation::Cancellation;
 use crate::base::tasks::SpawnBoxed;
 use crate::model::value::Value;
 use crate::participants::{RowSnapshot, Rows, StoreReply};
@@ -59,24 +60,6 @@ impl<D: Dialect> Store<D> {
         D::begin_snapshot(&mut lease).await?;
         Ok(lease)
     }
-
-    async fn fetch_from(
-        open: &mut Option<Lease<D>>,
-        statement: &str,
-        parameters: &[Value],
-    ) -> Result<Rows, String> {
-        if let Some(refusal) = D::query_refusal(statement, parameters) {
-            return Err(format!("the query {refusal}"));
-        }
-        let mut lease = open.take().ok_or("the snapshot is no longer open")?;
-        let fetched = timeout(FETCH_TIMEOUT, D::fetch_in(&mut lease, statement, parameters));
-        let rows = fetched.await;
-        // The end of a query is not the end of the transaction.
-        lease.mark_dirty();
-        let rows = rows.map_err(|_| "the query timed out after 300 s")?;
-        *open = Some(lease);
-        rows
-    }
 }
 
 impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
@@ -91,11 +74,18 @@ impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
         });
     }
 
-    fn fetch(&self, statement: String, parameters: Vec<Value>, reply: StoreReply<Rows>) {
+    fn fetch_until(
+        &self,
+        statement: String,
+        parameters: Vec<Value>,
+        until: Cancellation,
+        reply: StoreReply<Rows>,
+    ) {
         let (store, open) = (Arc::clone(&self.store), Arc::clone(&self.open));
         self.store.handle.spawn_boxed(async move {
-            let rows =
-                Store::<D>::fetch_from(&mut *open.lock().await, &statement, &parameters).await;
+            let mut open = open.lock().await;
+            let rows = Query::new(statement, parameters, until).run_in(&store, &mut open).await;
+            drop(open);
             reply.send(rows.map_err(|reason| store.error("fetch from the snapshot of", &reason)));
         });
     }

@@ -167,10 +167,13 @@ impl Link {
         });
         let responded = Box::pin(within(limit, query)).await;
         let (facts, raw, driver, thread) = responded.map_err(ServerError::while_connecting)?;
-        let facts = facts.map_err(ServerError::while_connecting)?;
+        let mut facts = facts.map_err(ServerError::while_connecting)?;
         let route = find_route(server, &raw, &canceller, &facts).await;
         let route = route.map_err(ServerError::while_connecting)?;
         server.first_queries.set_direct(route == Route::Direct);
+        if route != Route::Direct {
+            facts.behind_pooler(server.search_path());
+        }
         if route != Route::TransactionPooler {
             within(limit, query_row(&raw, &facts.for_session(options, is_shared))).await?;
         }

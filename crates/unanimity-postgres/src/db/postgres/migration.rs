@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 use super::{
-    Client, Connection, ConnectionOptions, Server, ServerError, SynchronousCommit,
+    Client, Connection, ConnectionOptions, DEFAULT_PATH, Server, ServerError, SynchronousCommit,
     describe_hidden_table, describe_inherited_path, design_tables, hidden_tables_sql,
+    schema_of_sql,
 };
 use crate::db::DbError;
 
@@ -478,6 +479,12 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     if found.is_none() {
         check_encoding(client, label).await?;
         check_inherited_path(client, label, table).await?;
+        if let Some(reason) = earlier_table(client, JOURNAL.version_table).await.map_err(failed)? {
+            return Err(open_error(label, &reason));
+        }
+        if let Some(reason) = earlier_table(client, table).await.map_err(failed)? {
+            tracing::warn!(server = label, "{reason}");
+        }
         let dropped = design_tables::drop_unused(client, table).await;
         dropped.map_err(|error| open_error(label, &error.message))?;
         // A publication rejects the update of a table without a key.
@@ -530,6 +537,19 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
     Ok(())
 }
 
+/// Describes a table that the address's path lacks, if the role's path has it. The client must be
+/// in a transaction.
+async fn earlier_table(client: &Client, table: &str) -> Result<Option<String>, ServerError> {
+    let Some(path) = &client.link.facts.named_path else { return Ok(None) };
+    if !client.rows(&schema_of_sql(table), &[]).await?.is_empty() {
+        return Ok(None);
+    }
+    client.batch_execute(DEFAULT_PATH).await?;
+    let found = client.rows(&schema_of_sql(table), &[]).await?.pop();
+    client.batch_execute(&path.set_local()).await?;
+    Ok(found.map(|row| path.describe_earlier_table(table, row.get(0))))
+}
+
 /// Rejects new tables if a pooler's own `search_path` has chosen the schema of earlier ones. The
 /// client must be in a transaction.
 async fn check_inherited_path(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
@@ -540,7 +560,7 @@ async fn check_inherited_path(client: &Client, label: &str, table: &str) -> Resu
     if client.is_true(&there).await.map_err(failed)? {
         return Err(open_error(label, &describe_inherited_path(table, path)));
     }
-    client.batch_execute(super::OWN_PATH).await.map_err(failed)
+    client.batch_execute(DEFAULT_PATH).await.map_err(failed)
 }
 
 /// Reports a second set of tables in the session's ignored `search_path`, because earlier releases

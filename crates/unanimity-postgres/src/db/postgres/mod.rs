@@ -14,6 +14,7 @@ mod link;
 pub mod migration;
 pub mod one_sync;
 mod own_session;
+mod search_path;
 mod server;
 mod session;
 mod settings;
@@ -35,8 +36,7 @@ pub use self::consensus_log::ConsensusLog;
 pub use self::demand::Demand;
 pub use self::link::{Traffic, drive};
 pub use self::own_session::{Route, check_own_session};
+pub use self::search_path::{DEFAULT_PATH, SearchPath, schema_of_sql};
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, rows_of};
 pub use self::session::{NEW_SESSION_ID, Scope, Session};
-pub use self::settings::{
-    OWN_PATH, describe_hidden_table, describe_inherited_path, hidden_tables_sql,
-};
+pub use self::settings::{describe_hidden_table, describe_inherited_path, hidden_tables_sql};

@@ -17,6 +17,7 @@ use super::address::{Address, Environment, Host, SslMode, TargetSession, TcpOpti
 use super::connection::ServerError;
 use super::credentials::{self, Login};
 use super::first_query::FirstQueries;
+use super::search_path::SearchPath;
 use super::stream::{Endpoint, NoopTls, Stream};
 use super::tls;
 use super::version;
@@ -200,6 +201,17 @@ impl Server {
         let identity = format!("{parts:?}").into();
         let first_queries = FirstQueries::default();
         Ok(Self { address, tls, first: AtomicUsize::new(0), label, identity, first_queries })
+    }
+
+    /// The path that the address names, if any.
+    pub fn search_path(&self) -> Option<SearchPath> {
+        SearchPath::in_options(&self.address.options)
+    }
+
+    /// The schemas of that path, with the user's name in place of `$user`.
+    pub fn schemas(&self) -> Vec<String> {
+        let named = |name: String| if name == "$user" { self.address.user.clone() } else { name };
+        self.search_path().into_iter().flat_map(|path| path.0).map(named).collect()
     }
 
     /// Opens a connection.

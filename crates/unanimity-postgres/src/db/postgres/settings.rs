@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use super::connection::{ConnectionOptions, ServerError, SynchronousCommit};
+use super::search_path::SearchPath;
 use super::server::query_row;
 
 const FACTS: &str = "SELECT pg_backend_pid(), pg_is_in_recovery(), \
@@ -16,10 +17,6 @@ const FACTS: &str = "SELECT pg_backend_pid(), pg_is_in_recovery(), \
      bool_or(name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)), \
      max(reset_val) FILTER (WHERE name = 'synchronous_commit'), \
      max(setting) FILTER (WHERE name = 'search_path' AND setting <> reset_val) FROM pg_settings";
-
-/// Gives the rest of a transaction the `search_path` of the role or the address, whatever another
-/// client of a pooler has left in the session. It takes no snapshot.
-pub const OWN_PATH: &str = "SET LOCAL search_path TO DEFAULT";
 
 /// Explains why no second set of tables is created beside those that the session's path finds.
 pub fn describe_inherited_path(table: &str, path: &str) -> String {
@@ -88,6 +85,8 @@ pub(super) struct Facts {
     durable_commit: &'static str,
     /// The `search_path` that the session already had, unless it was the default.
     pub(super) inherited_path: Option<String>,
+    /// The address's path, if a pooler keeps it from being the default.
+    pub(super) named_path: Option<SearchPath>,
 }
 
 impl Facts {
@@ -111,7 +110,15 @@ impl Facts {
             has_lz4: column(4) == "t",
             durable_commit: remote.unwrap_or("on"),
             inherited_path: Some(column(6).to_owned()).filter(|path| !path.is_empty()),
+            named_path: None,
         })
+    }
+
+    /// Notes that the connection leads to a pooler, and the path that its address names.
+    pub(super) fn behind_pooler(&mut self, path: Option<SearchPath>) {
+        // Whatever the session had, the address has chosen.
+        self.inherited_path.take_if(|_| path.is_some());
+        self.named_path = path;
     }
 
     /// The statement that configures a dedicated session.
@@ -124,7 +131,7 @@ impl Facts {
         if self.version >= 140_000 {
             settings.push(("idle_session_timeout", Some("0")));
         }
-        select(&settings, false)
+        self.select(&settings, false)
     }
 
     /// The statement that configures one transaction, whose statements may each run for `limit`.
@@ -143,7 +150,7 @@ impl Facts {
         format!(
             "{}, 1 / ((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint \
              = {})::int",
-            select(&settings, true),
+            self.select(&settings, true),
             self.started_at
         )
     }
@@ -155,9 +162,8 @@ impl Facts {
             SynchronousCommit::Off => "off",
         };
         let mut settings = vec![
-            // These two choose the schema, and a pooler passes them on from its other clients.
+            // It chooses the schema, and a pooler passes it on from its other clients.
             ("role", None),
-            ("search_path", None),
             ("jit", Some("off")),
             ("lock_timeout", Some(if is_shared { SHARED_LOCK_TIMEOUT } else { "0" })),
             ("idle_in_transaction_session_timeout", Some("0")),
@@ -174,15 +180,20 @@ impl Facts {
         settings.extend(FORCE_INDEXES.map(|(name, value)| (name, forced(value))));
         settings
     }
+
+    /// The statement that applies the settings and the `search_path`.
+    fn select(&self, settings: &[Setting<'_>], is_local: bool) -> String {
+        let path = self.named_path.as_ref().map(SearchPath::list);
+        let path = path.map(|list| list.replace('\\', "\\\\").replace('\'', "''"));
+        let call = |(name, value): &Setting<'_>| match value {
+            Some(value) => format!("set_config('{name}', E'{value}', {is_local})"),
+            None => format!("set_config('{name}', NULL, {is_local})"),
+        };
+        let mut calls: Vec<_> = settings.iter().map(call).collect();
+        calls.push(call(&("search_path", path.as_deref())));
+        format!("SELECT {}", calls.join(", "))
+    }
 }
 
 /// A name, and its value or `None` for the default.
 type Setting<'a> = (&'static str, Option<&'a str>);
-
-fn select(settings: &[Setting<'_>], is_local: bool) -> String {
-    let call = |(name, value): &Setting<'_>| match value {
-        Some(value) => format!("set_config('{name}', '{value}', {is_local})"),
-        None => format!("set_config('{name}', NULL, {is_local})"),
-    };
-    format!("SELECT {}", settings.iter().map(call).collect::<Vec<_>>().join(", "))
-}

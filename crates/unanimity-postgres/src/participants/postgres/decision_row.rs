@@ -2,7 +2,7 @@
 //!
 //! Invariant: rows are written with `synchronous_commit` on.
 
-use tokio_postgres::Client;
+use super::client::Client;
 
 use crate::db::postgres::describe;
 use crate::participants::last_resource::ABORTS_KEPT;

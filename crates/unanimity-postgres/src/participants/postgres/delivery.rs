@@ -8,13 +8,12 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error};
 
 use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{
-    Connection, ConnectionOptions, OWN_PATH, Server, ServerError, SynchronousCommit, describe,
-    drive, rows_of,
+    Connection, ConnectionOptions, Server, ServerError, SynchronousCommit, describe, drive, rows_of,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
@@ -22,6 +21,7 @@ use crate::participants::sql::DeliveryDialect;
 use crate::participants::sql::pool::Purpose;
 use crate::participants::{DeliveryCall, already};
 
+use super::client::Client;
 use super::gid::{Gid, PREFIX};
 use super::marker::{self, MarkerState};
 use super::receipt;
@@ -96,8 +96,9 @@ impl DeliveryDialect<Self> for Postgres {
 
     /// Lists the ids that are prepared in this database under this scope.
     async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
+        let own_path = &lease.session().client.own_path;
         let text = format!(
-            "{OWN_PATH};SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
+            "{own_path};SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
              LEFT JOIN unanimity_gids g ON g.gid = p.gid \
              WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
         );

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row, SimpleQueryMessage};
 
-use crate::db::postgres::{OWN_PATH, describe, one_sync, rows_of};
+use crate::db::postgres::{describe, one_sync, rows_of};
 use crate::model::lock::{Fence, LockMode};
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::fencing::{self, conflicting_keys, end_of, limit_of};
@@ -101,7 +101,7 @@ pub(super) async fn begin(
 
 /// Returns SQL that writes the tokens of these locks in a separate transaction. `timeout` limits
 /// the wait for earlier holders that are prepared in this database.
-pub(super) fn raise(fences: &[Fence], flush: Flush, timeout: Duration) -> String {
+pub(super) fn raise(fences: &[Fence], flush: Flush, timeout: Duration, own_path: &str) -> String {
     // Shorter than the statement timeout, so that the error distinguishes a lock wait from a slow
     // statement.
     let ms = (timeout.as_millis() * 9 / 10).max(1);
@@ -109,7 +109,7 @@ pub(super) fn raise(fences: &[Fence], flush: Flush, timeout: Duration) -> String
     let values = raise_values(fences).map(|array| literal(&array));
     let insert = raise_statement(values.each_ref().map(String::as_str));
     format!(
-        "{BEGIN_RAISE};{OWN_PATH};SET LOCAL lock_timeout = {ms};\
+        "{BEGIN_RAISE};{own_path};SET LOCAL lock_timeout = {ms};\
          SET LOCAL synchronous_commit = {commit};{insert};COMMIT;"
     )
 }
@@ -205,10 +205,11 @@ pub(super) fn check_count(count: usize, fences: &[Fence]) -> Result<(), AttemptE
     Ok(())
 }
 
-/// Returns SQL that raises a floor, deletes a batch of old keys, and selects the last of them.
+/// Returns SQL that raises a floor, deletes a batch of old keys, and selects the last of them. It
+/// continues the transaction in which its sender has set the path.
 pub(super) fn forget(floor: &TokenFloor, after: &str) -> String {
     format!(
-        "{BEGIN_RAISE} READ WRITE;{OWN_PATH};SET LOCAL lock_timeout = 5000;\
+        "{BEGIN_RAISE} READ WRITE;SET LOCAL lock_timeout = 5000;\
          INSERT INTO unanimity_fencing_tokens AS f VALUES ({resource}, 'exclusive', {token}) \
          ON CONFLICT (resource, mode) DO UPDATE SET token = greatest(f.token, EXCLUDED.token);\
          WITH batch AS (SELECT resource FROM unanimity_fencing_tokens \

@@ -11,7 +11,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 
-use crate::db::postgres::{OWN_PATH, describe};
+use crate::db::postgres::describe;
 use crate::model::value::Value;
 use crate::participants::Rows;
 use crate::participants::parameters::check_count;
@@ -31,6 +31,7 @@ use super::{Attempt, Lease};
 pub(super) struct QueryWrapper {
     /// Without and with `FORGET_IDS`.
     begin: [&'static str; 2],
+    sets_path: bool,
     end: &'static str,
 }
 
@@ -38,11 +39,10 @@ pub(super) struct QueryWrapper {
 /// time.
 pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
     begin: [
-        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
-         SET LOCAL idle_in_transaction_session_timeout = '10s'",
-        "BEGIN READ ONLY;SET LOCAL search_path TO DEFAULT;\
-         SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
+        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s'",
+        "BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s';DISCARD SEQUENCES",
     ],
+    sets_path: true,
     end: ROLLBACK_AND_UNLOCK,
 };
 
@@ -53,12 +53,14 @@ pub(super) const SESSION_PATH: &str = "SELECT setting AS session_path FROM pg_se
 /// Like [`STANDALONE`], but keeps the session's `search_path`.
 pub(super) const IN_SESSION_PATH: QueryWrapper = QueryWrapper {
     begin: ["BEGIN READ ONLY;SET LOCAL idle_in_transaction_session_timeout = '10s'"; 2],
+    sets_path: false,
     end: ROLLBACK_AND_UNLOCK,
 };
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
 pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
     begin: ["SAVEPOINT unanimity_read"; 2],
+    sets_path: false,
     end: "ROLLBACK TO unanimity_read;RELEASE unanimity_read",
 };
 
@@ -70,7 +72,7 @@ const BEGIN_SNAPSHOT: &str =
 pub(super) async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
     let session = lease.session();
     let forget = if session.forgets_ids(std::iter::empty()) { FORGET_IDS } else { "" };
-    let begin = format!("{BEGIN_SNAPSHOT};{OWN_PATH};{forget}");
+    let begin = format!("{BEGIN_SNAPSHOT};{};{forget}", session.client.own_path);
     let begun = session.client.batch_execute(&begin).await;
     begun.map_err(|error| describe(&error))
 }
@@ -90,7 +92,9 @@ pub(super) async fn rows(
 ) -> Result<Rows, String> {
     check_count(values).map_err(|reason| format!("the query {reason}"))?;
     let begin = around.begin[usize::from(lease.session().forgets_ids(std::iter::once(text)))];
-    let described = begin_and_describe(lease, [begin, around.end], text, values).await;
+    let path = if around.sets_path { lease.session().client.own_path.as_str() } else { "" };
+    let begin = format!("{begin};{path}");
+    let described = begin_and_describe(lease, [&begin, around.end], text, values).await;
     let bound = described.map_err(|error| describe(&error)).and_then(|it| {
         Ok((bind(values, &it).map_err(|reason| format!("the query {reason}"))?, it))
     });
@@ -220,13 +224,14 @@ pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bo
     if fences.is_empty() {
         return run(attempt, lease).await;
     }
-    let raise = fencing::raise(fences, Flush::Now, rounded(attempt.left()));
+    let own_path = lease.session().client.own_path.clone();
+    let raise = fencing::raise(fences, Flush::Now, rounded(attempt.left()), &own_path);
     let raised = lease.session().client.batch_execute(&raise).await;
     raised.map_err(|error| fencing::describe_failure(&error))?;
     if !run(attempt, lease).await? {
         return Ok(false);
     }
-    let read = format!("{OWN_PATH};{}", fencing::read(fences, false));
+    let read = format!("{own_path};{}", fencing::read(fences, false));
     let rows = lease.session().client.simple_query(&read).await;
     fencing::check(&rows.map_err(|error| fencing::describe_failure(&error))?, fences)?;
     Ok(true)

@@ -11,8 +11,9 @@
 //! Transactions that 0.1.0 decided are finished by the transaction number stored with the decision.
 
 use std::sync::atomic::Ordering;
-use tokio_postgres::{Client, Error};
+use tokio_postgres::Error;
 
+use super::client::Client;
 use super::delivery::is_unencodable;
 use super::gid::Gid;
 use super::receipt;
@@ -21,7 +22,7 @@ use super::step;
 use super::values::text_array;
 use super::{Scope, Store, fencing};
 use crate::db::postgres::{
-    OWN_PATH, describe, describe_hidden_table, describe_inherited_path, hidden_tables_sql, rows_of,
+    describe, describe_hidden_table, describe_inherited_path, hidden_tables_sql, rows_of,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
@@ -108,6 +109,9 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
 /// address has chosen a path that has them too. The application's tables only cause a warning,
 /// because any client of a pooler may have left that path behind.
 async fn check_inherited_path(client: &Client, is_new: bool) -> Result<(), String> {
+    if client.named_path.is_some() {
+        return Ok(());
+    }
     let text = "SELECT setting FROM pg_settings WHERE name = 'search_path' \
                 AND setting <> reset_val";
     let answers = client.simple_query(text).await.map_err(|error| describe(&error))?;
@@ -258,14 +262,14 @@ fn state_of(row: &[Option<String>]) -> MarkerState {
     }
 }
 
-/// Runs SQL that forms one transaction, with the role's own search path.
+/// Runs SQL that forms one transaction, with the connection's own search path.
 pub(super) async fn run(client: &Client, text: &str) -> Result<(), Error> {
     last_row(client, text).await.map(drop)
 }
 
 /// Like [`run`], but returns the last row, which is empty if there is none.
 pub(super) async fn last_row(client: &Client, text: &str) -> Result<Vec<Option<String>>, Error> {
-    let answers = client.simple_query(&format!("{OWN_PATH};{text}")).await?;
+    let answers = client.simple_query(&format!("{};{text}", client.own_path)).await?;
     let Some(row) = rows_of(&answers).next_back() else { return Ok(Vec::new()) };
     Ok((0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect())
 }

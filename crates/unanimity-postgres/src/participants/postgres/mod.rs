@@ -8,6 +8,7 @@
 //! Invariants: no statement reaches the server outside its transaction; whatever happens to this
 //! process, PostgreSQL keeps a prepared transaction until it receives the decision.
 
+mod client;
 mod decide;
 mod decision_row;
 mod declarations;
@@ -254,7 +255,7 @@ impl Dialect for Postgres {
         };
         store.dialect.has_decisions.store(has_decisions, Ordering::Relaxed);
         if store.outbox.is_wanted {
-            let made = outbox::set_up(client).await;
+            let made = outbox::set_up(client, &client.own_path).await;
             made.map_err(|error| {
                 format!("cannot set up the table unanimity_outbox: {}", describe(&error))
             })?;
@@ -267,14 +268,13 @@ impl Dialect for Postgres {
     }
 
     async fn fetch(
-        store: &Store,
+        lease: &mut Lease,
         statement: &str,
         parameters: &[Value],
     ) -> Result<Rows, QueryError> {
-        let mut lease = store.pool.lease(Purpose::Work).await?;
         let is_probe = statement == fetch::SESSION_PATH;
         let around = if is_probe { &fetch::IN_SESSION_PATH } else { &fetch::STANDALONE };
-        match fetch::rows(&mut lease, (statement, parameters), around).await {
+        match fetch::rows(lease, (statement, parameters), around).await {
             Ok(rows) => Ok(rows),
             Err(reason) => {
                 let is_lost = lease.session().client.batch_execute("").await.is_err();

@@ -16,17 +16,20 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use crate::db::postgres::{
-    self, ConnectionOptions, Scope, ServerError, Session, SynchronousCommit, check_own_session,
-    describe, one_sync,
+    self, ConnectionOptions, DEFAULT_PATH, Scope, ServerError, Session, SynchronousCommit,
+    check_own_session, describe, one_sync, rows_of, schema_of_sql,
 };
 use crate::participants::outbox::table::{
     BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
 use crate::participants::outbox::{Outbox, OutboxSink};
 
-use super::marker::LOCK;
+use super::marker::{self, LOCK};
 use super::session::{Request, internal_batch, pipeline};
 use super::{Lease, Pool, PostgresStore};
+
+const TABLE: &str = "unanimity_outbox";
+const EXISTS: &str = "SELECT to_regclass('unanimity_outbox') IS NOT NULL";
 
 /// The identity column defines the order. Request ids are unique.
 pub(super) const CREATE: &str = r"
@@ -168,7 +171,8 @@ impl OutboxSession for PostgresSession {
         let waker = Waker(Arc::clone(woken));
         let session = Session::open(server, &OPTIONS, SETTING, move |_| waker.wake()).await;
         let session = session.map_err(unreachable)?;
-        set_up(session.client.raw()).await.map_err(|error| describe(&error))?;
+        // The session has its path already.
+        set_up(session.client.raw(), "").await.map_err(|error| describe(&error))?;
         let scope = session.scope_of("unanimity_outbox").await.map_err(unreachable)?;
         session.listen("unanimity_outbox").await.map_err(unreachable)?;
         let prepared = Prepared::new(session.client.raw(), &scope).await;
@@ -282,21 +286,30 @@ fn read(row: &Row) -> OutboxRow {
 }
 
 /// Rejects a pooler in transaction mode, because LISTEN and advisory locks do not work through it.
+/// Also rejects a new outbox if version 0.4.0 has served another one with this address.
 pub(super) async fn check(server: &postgres::Server, lease: &mut Lease) -> Result<(), String> {
     let session = lease.session();
     if session.is_direct {
         return Ok(());
     }
     let checked = check_own_session(server, &session.client, &session.canceller, SETTING).await;
-    checked.map_err(|error| format!("cannot serve the outbox: {error}"))
+    checked.map_err(|error| format!("cannot serve the outbox: {error}"))?;
+    let client = &session.client;
+    let Some(path) = &client.named_path else { return Ok(()) };
+    if marker::is_true(client, EXISTS).await.map_err(|error| describe(&error))? {
+        return Ok(());
+    }
+    let text = format!("{DEFAULT_PATH};{}", schema_of_sql(TABLE));
+    let earlier = marker::last_row(client, &text).await.map_err(|error| describe(&error))?.pop();
+    earlier.flatten().map_or(Ok(()), |schema| Err(path.describe_earlier_table(TABLE, &schema)))
 }
 
 /// Creates the table if it is missing. Checks first, because CREATE needs privileges that the user
 /// may no longer have on a later startup.
-pub(super) async fn set_up(client: &Client) -> Result<(), Error> {
-    let text = "SELECT to_regclass('unanimity_outbox') IS NOT NULL";
-    if client.query_one(text, &[]).await?.get::<_, bool>(0) {
+pub(super) async fn set_up(client: &Client, own_path: &str) -> Result<(), Error> {
+    let found = client.simple_query(&format!("{own_path};{EXISTS}")).await?;
+    if rows_of(&found).any(|row| row.get(0) == Some("t")) {
         return Ok(());
     }
-    client.batch_execute(&format!("BEGIN;{LOCK}{CREATE}COMMIT")).await
+    client.batch_execute(&format!("BEGIN;{own_path};{LOCK}{CREATE}COMMIT")).await
 }

@@ -6,9 +6,10 @@
 //! are resolved by transaction id. Invariant: when an abort finds nothing prepared, [`lock_gid`]
 //! also blocks a later prepare by a 0.1.0 instance that is still running during a rolling upgrade.
 
+use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error};
 
+use super::client::Client;
 use super::marker;
 use super::marker::MarkerState;
 use super::statement::literal;

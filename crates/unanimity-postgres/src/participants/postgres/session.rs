@@ -13,13 +13,14 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error, Row};
+use tokio_postgres::{Error, Row};
 
 use crate::base::tasks::spawn_boxed;
-use crate::db::postgres::{Canceller, Server, describe, drive, rows_of, unnamed};
+use crate::db::postgres::{Canceller, SearchPath, Server, describe, drive, rows_of, unnamed};
 use crate::participants::sql::generated_ids;
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
+use super::client::Client;
 use super::marker;
 use super::marker::last_row;
 use super::places::Slots;
@@ -77,7 +78,8 @@ impl Connector for PostgresConnector {
             Ok((client, connection, canceller)) => {
                 // The task exits when the client is dropped or the server disconnects.
                 spawn_boxed(drive(connection));
-                let opened = turn.run(Session::new(client, canceller)).await;
+                let opened =
+                    turn.run(Session::new(client, canceller, self.server.search_path())).await;
                 let opened = opened.map_err(|it| self.server.unreachable(&self.store, &it))?;
                 let (session, capacity) = opened.map_err(|error| {
                     format!("{} cannot use {}: {}", self.store, self.server.label, describe(&error))
@@ -188,7 +190,12 @@ impl Session {
     }
 
     /// Returns the session, and the maximum number of prepared transactions on its server.
-    async fn new(client: Client, canceller: Canceller) -> Result<(Self, usize), Error> {
+    async fn new(
+        client: tokio_postgres::Client,
+        canceller: Canceller,
+        path: Option<SearchPath>,
+    ) -> Result<(Self, usize), Error> {
+        let client = Client::new(client, None);
         let mut row =
             last_row(&client, SESSION_INFO).await?.into_iter().map(Option::unwrap_or_default);
         let served_by = row.next();
@@ -204,7 +211,7 @@ impl Session {
             unnamed::enable(&client).await?;
         }
         let session = Self {
-            client,
+            client: client.with_path(path.filter(|_| !is_direct)),
             canceller,
             is_direct,
             is_standby,
@@ -329,7 +336,10 @@ pub(super) fn rounded(timeout: Duration) -> Duration {
 pub(super) type Request<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 
 /// Sends internal SQL and ignores any rows.
-pub(super) fn internal_batch<'t>(client: &'t Client, text: &'t str) -> Request<'t, u64> {
+pub(super) fn internal_batch<'t>(
+    client: &'t tokio_postgres::Client,
+    text: &'t str,
+) -> Request<'t, u64> {
     Box::pin(async move { client.batch_execute(text).await.map(|()| 0) })
 }
 

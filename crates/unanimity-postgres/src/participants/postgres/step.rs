@@ -6,10 +6,10 @@
 //! The lock serializes steps of the same operation. If a transaction's snapshot predates the lock
 //! (under REPEATABLE READ), it fails on the rows' primary key.
 
+use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error};
 
-use crate::db::postgres::{OWN_PATH, confirm_visible_sql, describe, rows_of};
+use crate::db::postgres::{confirm_visible_sql, describe, rows_of};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
@@ -18,6 +18,7 @@ use crate::participants::sql::StepDialect;
 use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
 
+use super::client::Client;
 use super::decision_row::DURABLY;
 use super::declarations::{Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::Description;
@@ -55,8 +56,9 @@ impl StepDialect<Self> for Postgres {
         let session = lease.session();
         let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
         let text = format!(
-            "BEGIN;{OWN_PATH};{forget};{};{}{SHOW};\
+            "BEGIN;{};{forget};{};{}{SHOW};\
              SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+            session.client.own_path,
             session.timeouts(step.left),
             session.keeping_timeouts(),
             literal(&lock_name(step)),
@@ -162,7 +164,8 @@ async fn confirm_rows(step: &StepAttempt<'_>, lease: &mut Lease) -> Result<(), S
         "INSERT INTO unanimity_barrier VALUES ('', '', pg_backend_pid(), '', 'execute')",
     );
     let timeouts = lease.session().timeouts(step.left);
-    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN;{OWN_PATH};{timeouts}");
+    let own_path = &lease.session().client.own_path;
+    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN;{own_path};{timeouts}");
     let Err(error) = lease.session().client.batch_execute(&text).await else { return Ok(()) };
     roll_back(lease).await;
     let message = describe_failure(step, &error);

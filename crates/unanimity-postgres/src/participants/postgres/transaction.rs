@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
-use crate::db::postgres::{OWN_PATH, describe, one_sync, rows_of};
+use crate::db::postgres::{describe, one_sync, rows_of};
 use crate::model::lock::Fence;
 use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
@@ -460,14 +460,20 @@ impl<'a> Transaction<'a> {
         let forget = if self.forgets_ids(session) { FORGET_IDS } else { "" };
         // Nor can the isolation level be set after a savepoint.
         let keep = if chooses_modes { "" } else { session.keeping_timeouts() };
-        let settings = format!("{forget};{chain}{OWN_PATH};{timeouts};{short_waits}{keep}{SHOW}");
+        let own_path = &session.client.own_path;
+        let settings = format!("{forget};{chain}{own_path};{timeouts};{short_waits}{keep}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         // A pooler may lose the response to a message that is pipelined after a commit, so the
         // transactions that precede this one share their message with its BEGIN.
-        let first = first.map(|text| format!("BEGIN;{OWN_PATH};{text};COMMIT;"));
+        let first = first.map(|text| format!("BEGIN;{own_path};{text};COMMIT;"));
         let mut begin = first.unwrap_or_default();
         if is_fenced {
-            begin.push_str(&fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
+            begin.push_str(&fencing::raise(
+                self.fences,
+                Flush::WithPrepare,
+                rounded(left),
+                own_path,
+            ));
         }
         begin.push_str(self.begin);
         let read = is_fenced.then(|| fencing::read(self.fences, true));
