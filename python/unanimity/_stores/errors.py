@@ -23,6 +23,7 @@ _LOG = logger("unanimity.stores")
 _LOG_INTERVAL_SECONDS = 60.0
 _KINDS_MAX = 1_000
 # Programming errors, which a retry cannot fix.
+_OF_EVENTS = ("handler", "apply_event", "projected_position")
 _PROGRAMMING_ERRORS = (
     ArithmeticError,
     AssertionError,
@@ -89,7 +90,7 @@ def report_store_error(
                 **report.log_options(**fields, unanimity_step=step and step[0]),
             )
     # The dead letter of an event has only a message.
-    is_of_event = method in ("handler", "apply_event") and report.location is not None
+    is_of_event = method in _OF_EVENTS and report.location is not None
     described = f"{str(report)[:2_000]} (at {report.location})" if is_of_event else str(report)
     return is_mistake, described.encode(errors="replace").decode(), report.traceback
 

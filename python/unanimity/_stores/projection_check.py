@@ -79,7 +79,14 @@ class PositionChecks:
         return apply_event
 
     async def _check(self, name: str, next_position: int) -> None:
-        position = await self._position_of(name)
+        try:
+            position = await self._position_of(name)
+        except Exception as error:
+            # Before the first event, the store may have no row that could hold a position.
+            if next_position == 1 and name not in self._ahead_at_start:
+                return
+            vars(error)["_unanimity_method"] = "projected_position"
+            raise
         if not position and next_position > 1:
             raise Permanent(
                 "its projected_position() reports no events, but the journal has delivered "

@@ -549,3 +549,26 @@ def test_the_command_line_shows_the_latest_events(
     ]
     assert main([*of_bob, "--follow"]) == 2
     assert "are mutually exclusive" in capsys.readouterr().err
+
+
+class BalancesWithoutRow(Balances):
+    def projected_position(self) -> int:
+        return self.positions()[-1]
+
+
+async def test_only_the_first_event_needs_no_position(make_service: MakeService, caplog) -> None:
+    async with make_service({"balances": (first := BalancesWithoutRow())}) as service:
+        await append(service, "c1", deposit("ada", 1))
+        assert first.sums == {"ada": 1}
+
+        async def is_saved() -> bool:
+            return [it.position for it in await service.projections()] == [1]
+
+        await until(is_saved, "the journal has the position")
+    async with make_service({"balances": (empty := BalancesWithoutRow())}) as service:
+        await append(service, "c2", deposit("ada", 2), timeout_seconds=0.5)
+        await until(service.dead_letters)
+        [letter] = await service.dead_letters()
+        assert "projected_position() raised IndexError" in letter.error_message
+    assert empty.sums == {}
+    assert "apply_event() raised" not in caplog.text
