@@ -24,9 +24,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
+from datetime import datetime, timezone
 from functools import wraps
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -37,17 +40,16 @@ from ._coordination.transactions.retry_loop import retry
 from ._engine import Streams
 from ._exceptions import ConfigError, InvalidRequest, InvalidUse, LockLost, TransactionAborted
 from ._stores.upcasting import AGGREGATE_CLASS, SCHEMA_VERSION, latest_version, tagged_data, upcast
-from ._types import CoordinationType
+from ._types import CoordinationType, Event
 from ._values.capture import Arguments
 from ._values.compare import is_same
 from ._values.recording import EVENTS
-from ._values.snapshots import read_attributes, record_attributes
+from ._values.snapshots import differing_attributes, read_attributes, record_attributes
 from ._values.type_hints.annotations import signature_of
 from ._values.type_hints.hints import ANY, Hint, hints_of
 
 if TYPE_CHECKING:
     from ._service import CoordinationService
-    from ._types import Event
 
 __all__ = ["Aggregates", "event", "new_events", "upcast"]
 
@@ -113,6 +115,8 @@ class _Changes:
         self.snapshot_version = 0
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.is_applying = False
+        self.has_constructor_events = False
+        """Whether an undecorated `__init__` has triggered one of the events."""
         self.construction: _Construction | None = None
         """Present while a load is running an undecorated `__init__`."""
         self.saving: asyncio.Event | None = None
@@ -171,6 +175,8 @@ def event(event_type: str) -> Callable[[_Method], _Method]:
             if changes.construction is not None:
                 return changes.construction.call(aggregate, effect, data)
             result = _apply(aggregate, changes, method, effect.arguments(data))
+            if not changes.events and changes.stream is None:
+                changes.has_constructor_events = _is_in_constructor(aggregate)
             changes.events.append((event_type, data))
             return result
 
@@ -178,6 +184,16 @@ def event(event_type: str) -> Callable[[_Method], _Method]:
         return cast(_Method, record)
 
     return decorate
+
+
+def _is_in_constructor(aggregate: object) -> bool:
+    """Whether an undecorated `__init__` of this object is running."""
+    if hasattr(type(aggregate).__init__, _EFFECT):
+        return False
+    frames = (it for it, _ in walk_stack(sys._getframe()) if it.f_code.co_name == "__init__")
+    return any(
+        it.f_locals.get(own) is aggregate for it in frames for own in it.f_code.co_varnames[:1]
+    )
 
 
 def _apply(aggregate: Any, changes: _Changes, method: Callable[..., Any], arguments: Any) -> Any:
@@ -481,6 +497,8 @@ class Aggregates(Generic[_Aggregate]):
 
         Raises:
             TransactionAborted: Events are already stored under this id.
+            InvalidUse: The object would be loaded with other values than it has, because its
+                `__init__` calls `@event` methods but has no `@event` itself.
         """
         _check_writable(aggregate)
         changes = _changes_of(aggregate)
@@ -488,6 +506,8 @@ class Aggregates(Generic[_Aggregate]):
             raise InvalidUse(f"the aggregate already belongs to the stream {changes.stream!r}")
         if not changes.events:
             raise InvalidUse("the aggregate has no events; call one of its @event methods first")
+        if changes.has_constructor_events and changes.version == 0:
+            self._of_class(type(aggregate))._check_loads_equal(stream_id, aggregate)
         changes.stream = stream_id
         changes.class_name = _name_of(type(aggregate))
         try:
@@ -496,6 +516,37 @@ class Aggregates(Generic[_Aggregate]):
             if changes.version == 0:
                 changes.stream = None
             raise
+
+    def _check_loads_equal(self, stream_id: str, aggregate: _Aggregate) -> None:
+        """A load has to guess which events the constructor has triggered, so try that now."""
+        now, kind = datetime.now(timezone.utc), self._kind.__name__
+        events = [
+            Event(stream_id, version, event_type, data, {}, 0, now)
+            for version, (event_type, data) in enumerate(_changes_of(aggregate).events, 1)
+        ]
+
+        def load() -> dict[str, Any]:
+            loaded, version = self._construct(events[:_EVENTS_PER_PAGE])
+            for found in events[version:]:
+                self._apply_stored(loaded, found)
+            del vars(loaded)[_CHANGES]
+            return vars(loaded)
+
+        remedy = f"decorate {kind}.__init__ with @event, so that its arguments are stored"
+        try:
+            others, times = differing_attributes(vars(aggregate), load)
+        except Exception as error:
+            # `get` will raise it too, and a program may only append.
+            _logger.warning("the %s %r cannot be loaded: %r; %s", kind, stream_id, error, remedy)
+            return
+        if others:
+            raise InvalidUse(
+                f"cannot add the {kind} {stream_id!r}, because it would be loaded with another "
+                f"value in {', '.join(map(repr, others))}; {remedy}"
+            )
+        if times:
+            text = "the %s %r will be loaded with another time in %s; %s"
+            _logger.warning(text, kind, stream_id, ", ".join(map(repr, times)), remedy)
 
     async def save(self, *aggregates: _Aggregate) -> None:
         """Store the events that these objects have recorded since they were loaded or last saved.

@@ -1,11 +1,14 @@
 """Constructors whose events depend on their arguments load at least as well as in 0.3.0."""
 
+import itertools
 import random
+import threading
+from datetime import date
 
 import pytest
 
 from suite import seed, sized
-from unanimity import CoordinationService
+from unanimity import CoordinationService, InvalidUse
 from unanimity.aggregates import Aggregates, event, new_events
 
 
@@ -62,12 +65,6 @@ OTHERS = [
 ]
 # These lines depend on their position among the events that assign the status.
 POSITIONAL = ("self.status = 'active'", "self.seen = self.status")
-UNRECORDED = pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="a stream does not record which events came from the constructor; if the calls depend "
-    "on an argument, the constructor's own assignments can take effect at another position",
-)
 
 
 def class_with(lines):
@@ -101,20 +98,6 @@ def loaded_by_0_3_0(kind, events):
         ["if value: self.discount(value)", "self.tag('a')", "self.ship()", "self.discount(5)"],
         ["self.rename(value)", "assert self.name == value", "self.discount(5)"],
         ["self.rename(value)", "self.open()", "self.status = 'active'"],
-        pytest.param(
-            [
-                "self.rename(value); assert self.name == value",
-                "self.open(); self.status = 'active'",
-            ],
-            marks=UNRECORDED,
-        ),
-        pytest.param(
-            [
-                "if value: self.discount(5)",
-                "self.open(); self.discount(0); self.seen = self.status",
-            ],
-            marks=UNRECORDED,
-        ),
     ],
 )
 async def test_a_constructor_can_rely_on_its_own_events(lines):
@@ -125,8 +108,22 @@ async def test_a_constructor_can_rely_on_its_own_events(lines):
         assert state_of(await orders.get("a")) == state_of(saved)
 
 
-async def test_what_loaded_correctly_in_0_3_0_still_does(request):
-    rng, compared, wrong = random.Random(seed()), 0, []
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["self.rename(value); assert self.name == value", "self.open(); self.status = 'active'"],
+        ["if value: self.discount(5)", "self.open(); self.discount(0); self.seen = self.status"],
+    ],
+)
+async def test_an_assignment_that_a_load_would_move_is_rejected(lines):
+    kind = class_with(lines)
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        with pytest.raises(InvalidUse, match="@event"):
+            await Aggregates(service, kind, "audit").add("a", kind(7))
+
+
+async def test_what_loaded_correctly_in_0_3_0_still_does():
+    rng, compared, wrong, rejected = random.Random(seed()), 0, [], []
     async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
         while compared < sized(gate=150, long=5000):
             lines = [
@@ -145,15 +142,57 @@ async def test_what_loaded_correctly_in_0_3_0_still_does(request):
             if events and expected == state_of(saved):
                 compared += 1
                 orders = Aggregates(service, kind, "audit")
-                await orders.add(str(compared), saved)
+                try:
+                    await orders.add(str(compared), saved)
+                except InvalidUse:
+                    rejected.append(lines)
+                    continue
                 try:
                     found = state_of(await orders.get(str(compared)))
                 except (AssertionError, AttributeError, ValueError) as error:
                     found = {"error": error}
                 if found != expected:
                     wrong.append((lines, events, expected, found))
-    # The known fault affects one constructor in 12,000. Any other kind or rate is a new fault.
-    known = [lines for lines, *_ in wrong if any(it.endswith(POSITIONAL) for it in lines)]
-    if 0 < len(wrong) == len(known) <= 2 + compared // 1000:
-        request.applymarker(UNRECORDED)
+    # This affects one constructor in 12,000. Any other kind or rate is a new fault.
+    assert all(any(it.endswith(POSITIONAL) for it in lines) for lines in rejected)
+    assert len(rejected) <= 2 + compared // 1000
     assert not wrong
+
+
+class Ticket(Order):
+    numbers = itertools.count()
+
+    def __init__(self, is_urgent=False, mailer=None, due=date(2030, 1, 1)):
+        self.tags, self.status = set(), "draft"
+        self.mailer, self.lock, self.number = mailer, threading.Lock(), next(self.numbers)
+        self.dates = {"due": due}
+        if is_urgent:
+            self.tag("urgent")
+        self.open()
+        self.tag("new")
+        self.reported_status = self.status
+
+
+class Alarm(Order):
+    def __init__(self, is_urgent=False):
+        self.tags = set()
+        if is_urgent:
+            self.tag("urgent")
+        self.first_tags = len(self.tags)
+
+
+@pytest.mark.parametrize(("kind", "name"), [(Ticket, "reported_status"), (Alarm, "first_tags")])
+async def test_an_aggregate_that_would_load_differently_is_not_added(kind, name):
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        with pytest.raises(InvalidUse, match=f"value in '{name}'; decorate .*@event"):
+            await Aggregates(service, kind, "audit").add("one", kind(is_urgent=True))
+        assert await service.read_stream("one") == []
+
+
+async def test_collaborators_and_generated_values_are_ignored_and_times_are_logged(caplog):
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        tickets = Aggregates(service, Ticket, "audit")
+        await tickets.add("one", Ticket(mailer="smtp"))
+        assert not caplog.records
+        await tickets.add("two", Ticket(due=date(2031, 1, 1)))
+        assert "another time in 'dates'" in caplog.text
