@@ -49,3 +49,16 @@ async def test_only_new_work_adopts_a_recreated_collection(kind, staging, tmp_pa
     await store.settle_held("late", "commit")
     assert await store.get("late") is not None
     await store.close()
+
+
+async def test_qdrant_prepares_with_one_read_of_its_collection(tmp_path, monkeypatch):
+    from qdrant_client.models import VectorParams
+
+    store = QdrantStore(tmp_path / "vectors", "texts", staging=tmp_path / "staging.db")
+    store.client.create_collection("texts", VectorParams(size=2, distance="Dot"))
+    await prepare(store, "first")
+    reads, read = [], store.client.get_collection
+    monkeypatch.setattr(store.client, "get_collection", lambda it: reads.append(it) or read(it))
+    await prepare(store, "second")
+    assert reads == ["texts"]
+    await store.close()

@@ -77,8 +77,12 @@ class PointStore(StagedStore):
         if self._takes_arrays():
             operations = list(map(self._with_arrays, operations))
         changes = super()._changes(operations, note)
-        self._staging.adopt(_number_of(self._collection_id()))
+        self._staging.adopt(_number_of(self._id_after_checks()))
         return changes
+
+    def _id_after_checks(self) -> str | None:
+        """Like `_collection_id`, just after this thread has checked a transaction's changes."""
+        return self._collection_id()
 
     def _with_arrays(self, operation: dict[str, Any]) -> dict[str, Any]:
         def convert(vector: Any) -> Any:

@@ -17,7 +17,7 @@ import re
 import sqlite3
 import threading
 import uuid
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from itertools import chain
 from typing import Any
@@ -34,7 +34,7 @@ from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, VectorOperations
 from ..part import Part
 from ..refusals import refusal_of, refusal_of_client, status_of
-from ..staged.area import RefusedForNow
+from ..staged.area import Change, RefusedForNow
 from ..staged.duties import in_thread
 from ..vectors import Match, as_list, json_bytes, plain_json, plain_point
 from .points import PointStore
@@ -135,6 +135,8 @@ class QdrantStore(PointStore):
         self._points_per_request = _POINTS_PER_REQUEST
         self._accepted_bytes = _LARGE_BYTES
         self._lacks_identity = self._can_add_identity = True
+        # The configuration that a thread has read for the checks of its transaction.
+        self._checked = threading.local()
         self.is_volatile = where == {"location": ":memory:"}
         super().__init__(staging, name)
 
@@ -347,6 +349,19 @@ class QdrantStore(PointStore):
                 if self.client.collection_exists(self._collection):
                     raise
             return None
+        return self._id_in(config)
+
+    def _changes(
+        self, operations: list[dict[str, Any]], note: Callable[[list[Change]], None]
+    ) -> tuple[list[Change], Any]:
+        self._checked.config = None
+        return super()._changes(operations, note)
+
+    def _id_after_checks(self) -> str | None:
+        config = self._checked.config
+        return self._collection_id() if config is None else self._id_in(config)
+
+    def _id_in(self, config: Any) -> str:
         found = str((getattr(config, "metadata", None) or {}).get(_IDENTITY, ""))
         self._lacks_identity = not found
         return found
@@ -599,6 +614,7 @@ class QdrantStore(PointStore):
                 if self.client.collection_exists(self._collection):
                     raise
                 raise RefusedForNow(_NO_COLLECTION.format(self._collection)) from None
+        self._checked.config = found.config
         collection = PointRules(self._collection, found)
         self._points_per_request = min(
             _POINTS_PER_REQUEST, collection.batch_max or _POINTS_PER_REQUEST
