@@ -631,6 +631,8 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> AbstractAsyncContextManager[None]:
         """Copy some data before an `async with` block, and restore it if the block fails.
 
+        This method is experimental.
+
         Use this for a library that writes with its own clients, and so cannot join a transaction.
         Pass the data that the block may change as `parts`. A part is a portion of one store, such
         as a folder or some rows of a table. If the block raises or its process dies, the parts are

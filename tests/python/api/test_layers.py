@@ -68,3 +68,50 @@ def test_the_folders_stay_small():
     )
     # The modules of the command line are public paths.
     assert [folder for folder, size in sizes.items() if size > 22] == [PACKAGE / "cli"]
+
+
+INTROSPECTION = (
+    # Frames.
+    r"\b(_getframe|_current_frames|currentframe|f_back|f_locals|(tb|cr|gi|ag)_frame)\b",
+    r"\b(walk_(stack|tb)|inspect\.stack)\b",
+    # Source and bytecode.
+    r"\b(getsource|linecache|import ast|from ast import (?!literal_eval\n))",
+    r"\b(co_(code|names|consts)|import dis|from dis)\b",
+    # The private state of asyncio.
+    r"\b(_fut_waiter|_?GatheringFuture|_chain_future|_default_executor|_must_cancel)\b",
+    r"\b(_log_destroy_pending|_on_completed_fut|asyncio\.\w+\._[a-z]\w*)\b",
+)
+# This list may only become shorter. If a guess misses a case, document the limit, or raise an error
+# that names the explicit alternative.
+MAY_INTROSPECT = [
+    "_base/log.py",
+    "_base/outages.py",
+    "_coordination/protection/activity.py",
+    "_coordination/transactions/earlier_changes.py",
+    "_runtime/bridge.py",
+    "_runtime/cleanup.py",
+    "_runtime/exits.py",
+    "_runtime/gathers.py",
+    "_runtime/hooks.py",
+    "_values/kinds/objects.py",
+    "_values/masking/frame_secrets.py",
+    "_values/repeated_errors.py",
+    "_values/tracebacks.py",
+    "_values/type_hints/declarations.py",
+    "_workflows/declarations/cleanup_detection.py",
+    "_workflows/declarations/step_queues.py",
+    "_workflows/replay/asyncio_patches.py",
+    "_workflows/replay/call_sites.py",
+    "_workflows/replay/code_fingerprints.py",
+    "_workflows/replay/error_policy.py",
+    "_workflows/replay/event_loop.py",
+    "_workflows/replay/inline_step_fingerprints.py",
+    "_workflows/worker/failure_recording.py",
+    "_workflows/worker/service_workflows.py",
+    "aggregates.py",
+    "contrib/_langgraph_parts/attempts.py",
+]
+
+
+def test_only_the_listed_files_inspect_frames_code_or_the_private_state_of_asyncio():
+    assert sorted(name for name, _ in modules("|".join(INTROSPECTION))) == MAY_INTROSPECT

@@ -302,12 +302,12 @@ def test_no_block_drops_a_file_lock():
 def test_files_are_streamed_and_half_of_a_limit_is_logged(caplog):
     os.truncate(NOTE, 33 << 20)
     with opened() as service:
-        with service.protect("typo", Part("data", folder="b")):
-            assert len(caplog.records) == 1
+        with service.protect("new user", Part("data", folder="b")):
+            assert not caplog.records
         tracemalloc.start()
         try:
             with suppress(Failure), service.protect("notes", Part("data")):
-                assert len(caplog.records) == 2
+                assert len(caplog.records) == 1
                 os.truncate(NOTE, 34 << 20)
                 raise Failure
             assert tracemalloc.get_traced_memory()[1] < 8 << 20

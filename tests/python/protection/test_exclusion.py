@@ -34,7 +34,7 @@ from unanimity import (
     sync,
 )
 from unanimity._coordination.internals import Internals
-from unanimity._coordination.protection import membership
+from unanimity._coordination.protection import gate, membership
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, Part, PostgresStore, SqliteStore
 from waiting import eventually, until
@@ -1284,3 +1284,46 @@ def test_a_restore_rewinds_the_checkpoint_of_a_block_in_a_thread_of_its_step(in_
 
     with sync.CoordinationService({"files": FileStore("files")}, workflows=[job]) as service:
         assert service.start_workflow(job).result(timeout=30) == "kept"
+
+
+async def test_a_later_block_yields_longer_to_a_request_than_to_a_block(monkeypatch):
+    monkeypatch.setattr(gate, "_COURTESY_SECONDS", 0)
+    monkeypatch.setattr(gate, "_COURTESY_TO_REQUEST_SECONDS", 1000)
+    order = []
+
+    async def block():
+        async with service.protect("later", facts(who="bob"), timeout_seconds=None):
+            order.append(await service.stores["rows"].fetch("SELECT id FROM facts"))
+
+    async with opened() as service:
+        async with held_elsewhere(service, facts(who="ann")):
+            insert = sql("INSERT INTO facts VALUES ('note', 'cy', 1)")
+            request = asyncio.create_task(commit(service, "note", insert))
+            await until_waiting(service)
+            later = asyncio.create_task(block())
+            await until_waiting(service, 2)
+        await asyncio.gather(request, later)
+    assert order == [[{"id": "note"}]]
+
+
+async def test_a_long_wait_for_a_block_of_the_same_process_is_logged_once(monkeypatch, caplog):
+    monkeypatch.setattr(gate, "_SILENT_SECONDS", 0)
+    async with opened() as service:
+        async with held_elsewhere(service, files("a")):
+            request = asyncio.create_task(commit(service, "late", put("a/key")))
+            await until(lambda: caplog.records)
+        await request
+    [message] = caplog.messages
+    assert all(it in message for it in ("late", "holder", "copy_context"))
+
+
+async def test_a_restore_logs_each_committed_request_that_it_undoes_and_nothing_else(caplog):
+    async with opened() as service:
+        with suppress(Failure):
+            async with service.protect("block", files("new")):
+                await commit(service, "inside", put("new/key"))
+                await commit(service, "outside", put("b/key"))
+                raise Failure
+    undone, restoring = caplog.records
+    assert undone.coordination_id == "inside" and "the request inside" in undone.getMessage()
+    assert "restoring" in restoring.getMessage()

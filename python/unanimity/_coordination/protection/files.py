@@ -16,7 +16,6 @@ from functools import partial
 from itertools import zip_longest
 from pathlib import Path
 
-from ..._base.log import logger
 from ..._base.paths import is_dir
 from ..._runtime.system import sync_file, sync_folder
 from ..._stores.staged.duties import in_thread
@@ -26,7 +25,6 @@ from .storage import Content, chunks_of
 
 OWN_FOLDER = ".unanimity"
 _DRAFT = ".unanimity-restore"
-_LOG = logger("unanimity")
 _RULE = "open the library's objects inside the block, and close them there"
 _deleted_while_open: set[FileId] = set()
 
@@ -144,8 +142,6 @@ class FolderPart(Kind):
 
     def _save(self, budget: Budget) -> dict[str, bytes | Content]:
         found, files, kept = self._list(budget), OpenFiles(), {}
-        if not self.layout:
-            _LOG.warning("a block protects %s, which does not exist; check its name", self._top)
         for key, status in found.items():
             with files.opened(path := self.path / key) as file:
                 is_sqlite = file.read(len(SQLITE_HEADER)) == SQLITE_HEADER

@@ -69,6 +69,10 @@ if TYPE_CHECKING:
 _LOG = logger("unanimity")
 # New work gives way to an older waiter for this long. The waiter's blocker may be waiting for it.
 _COURTESY_SECONDS = 2
+# The same for a block and a request, which waits for all the blocks on a table.
+_COURTESY_TO_REQUEST_SECONDS = 10
+# How long a request waits for a block of its own process before that is logged.
+_SILENT_SECONDS = 10
 # How often the record of a request without a caller is looked for.
 _RECORD_SECONDS = 0.1
 _LOOKUP_SECONDS_MAX = 5
@@ -149,9 +153,8 @@ class Turn:
         self._overtaken: dict[str, str] = {}
         self._runs: list[str] | None = None
         self._gate = gate
-        self._courtesy_until = monotonic() + min(_COURTESY_SECONDS, (seconds or 0) / 2)
-        if seconds is None:
-            self._courtesy_until += _COURTESY_SECONDS
+        self._courtesy_max = float("inf") if seconds is None else seconds / 2
+        self._has_logged = False
         self._parked: set[str] = set()
         self.join(members_around(gate.storage.journal))
 
@@ -203,6 +206,7 @@ class Turn:
                     f"{self.entry} and {entries[0]} are waiting for each other's parts; declare "
                     "all parts in the outermost block, or try again"
                 )
+            self._log_long_wait(entries)
             if not entries:
                 await self.patience.pause(f"the block '{records[0][1].name}'")
             elif entries[0].is_block and is_open_here(entries[0].id):
@@ -241,13 +245,11 @@ class Turn:
         passed = waiting | {it.id for it in running}
         self.blocks = [it for it in met if it.is_block and it.id in passed]
         passed.update(self._overtaken, (it.id for it in met if self._keeps_out_of(it)))
-        is_courteous = met and monotonic() < self._courtesy_until
-        is_courteous = is_courteous and not self._holds_any(everything)
+        older = {it.id for it in met if it.state == WAITING and self._yields_to(it)}
+        if older and self._holds_any(everything):
+            older.clear()
         entries = [
-            it
-            for it in met
-            if (it.state != WAITING and it.id not in passed)
-            or (it.state == WAITING and is_courteous and it.since < own.since)
+            it for it in met if (it.state != WAITING and it.id not in passed) or it.id in older
         ]
         known = {it.id for it in everything} | self._parked
         records = [
@@ -256,6 +258,21 @@ class Turn:
             if it.id not in known and overlap(gate.scopes_of(slot, it), own.scopes)
         ]
         return entries, records, everything
+
+    def _yields_to(self, waiter: Entry) -> bool:
+        seconds = _COURTESY_SECONDS if waiter.is_block else _COURTESY_TO_REQUEST_SECONDS
+        is_patient = self.patience.spent < min(seconds, self._courtesy_max)
+        return is_patient and waiter.since < self.entry.since
+
+    def _log_long_wait(self, entries: list[Entry]) -> None:
+        """The block may have handed the request to a worker, and be waiting for it."""
+        if self._has_logged or self.entry.is_block or self.patience.spent < _SILENT_SECONDS:
+            return
+        if block := next((it for it in entries if it.is_block and is_open_here(it.id)), None):
+            self._has_logged = True
+            _LOG.warning(
+                "%s is waiting for %s of this process; %s", self.entry, block, _HOW_TO_JOIN
+            )
 
     def _keeps_out_of(self, other: Entry) -> bool:
         """Whether a request is taken to stay in its own block's share of a table or a collection.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..._base.log import logger
 from ..._engine import Coordinator
 from ..._runtime.bridge import in_thread
 from ..._types import CoordinationResult, Outcome, TransactionState
@@ -22,6 +23,7 @@ from .storage import Storage
 if TYPE_CHECKING:
     from ..service import ServiceCore
 
+_LOG = logger("unanimity")
 _WHOLE, _PARTIAL = "whole", "partial"
 
 
@@ -105,10 +107,19 @@ class Ledger:
                 verdict = _WHOLE if effects == {INSIDE} else _PARTIAL
                 (of_runs if line["of"] else verdicts)[line["request"]] = verdict
                 touched[line["of"]] = True
+                self._log_undone(line["request"])
+        for line in self._lines("later"):
+            if line["later"] is not None and await self._may_commit(line["later"]):
+                self._log_undone(line["later"])
         for run in (id for id, is_touched in touched.items() if id and is_touched):
             verdicts[run] = await self._verdict_on_run(run, of_runs)
         if verdicts:
             await self._add(verdicts=verdicts)
+
+    def _log_undone(self, id: str) -> None:
+        """Its caller has seen it commit, and may have nothing to do with the block."""
+        text = "the restore of %s undoes what the request %s has committed to the block's parts"
+        _LOG.warning(text, self._block_id, id, extra={"coordination_id": id})
 
     async def _verdict_on_run(self, id: str, transactions: dict[str, str]) -> str:
         """A step may have any effect, so only a run of transactions can be undone as a whole."""
