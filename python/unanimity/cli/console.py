@@ -14,19 +14,16 @@ from argparse import Namespace
 from contextlib import ExitStack
 from functools import partial
 
-from .._base.formatting import journal_options
 from .._base.secrets import Secrets
 from .._observe.metrics_server import address_of, listen
 from .._operate.console.access import Access
 from .._operate.console.router import Console
 from .._operate.control.handler import respond_in_thread
-from .._operate.control.source import Source
 from .._runtime.http_server import HttpServer
 from .._runtime.system import wait_interruptibly
 from .._runtime.threads import Threads
-from .journal import open_reader
+from .journal import open_deployment, open_reader
 from .output import report
-from .services import is_in_cluster, services_by_owner
 from .workflows import in_own_service
 
 _HOST = "127.0.0.1"
@@ -36,14 +33,12 @@ _THREADS = 4
 def console_verb(arguments: Namespace) -> int:
     """Serve the console until Ctrl-C or SIGTERM."""
     journal = arguments.journal
-    with open_reader(journal) as reader:
-        services = partial(services_by_owner, reader, journal)
-
-        options = journal_options.get()
-        own = partial(in_own_service, journal, settings=arguments.settings)
-        alone = None if is_in_cluster(journal) else own
-        writer = partial(open_reader, journal)
-        console = Console(Source(reader, services, writer, options, alone, arguments.settings))
+    with open_deployment(arguments) as deployment:
+        deployment.open_for_writing = partial(open_reader, journal)
+        if deployment.journal is not None:
+            own = partial(in_own_service, journal, settings=arguments.settings)
+            deployment.in_own_service = own
+        console = Console(deployment)
         token, threads = secrets.token_urlsafe(24), Threads(_THREADS, "unanimity-console")
         secret = Secrets(token.encode())
         is_reading = arguments.read_only

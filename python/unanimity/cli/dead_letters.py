@@ -17,13 +17,12 @@ from .._observe.history.steps import DeadLetter, is_projection
 from .._operate.control.client import ServiceClient
 from .._operate.control.redriving import Plan, parked_steps, plan_of
 from .._views.text import text_table
-from .journal import open_reader
+from .journal import open_deployment, open_reader
 from .output import print_json, report, say, warn
-from .services import driver_of, services_by_owner
 from .signature import signed_reason
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Deployment
 
 _HEADERS = ("operation", "coordination", "store", "type", "work", "attempts", "since", "message")
 
@@ -53,7 +52,8 @@ def _row(letter: DeadLetter) -> tuple[object, ...]:
 def redrive_verb(arguments: Namespace) -> int:
     """Retry a parked step."""
     operation = arguments.operation
-    with open_reader(arguments.journal) as reader:
+    with open_deployment(arguments) as deployment:
+        reader = deployment.reader
         parked = parked_steps(reader, id=arguments.coordination)
         if call_in(operation) and all(it.operation_id != operation for it in parked):
             # `show` prints this id for a step of a workflow.
@@ -64,18 +64,19 @@ def redrive_verb(arguments: Namespace) -> int:
         # If several coordinations share the operation id, the journal raises an error that lists
         # them.
         if not arguments.dry_run or len(letters) > 1:
-            return _redrive_one(reader, letters, arguments)
-        plan = plan_of(reader, services_by_owner(reader, arguments.journal), letters)
+            return _redrive_one(deployment, letters, arguments)
+        plan = plan_of(reader, deployment.services(), letters)
     return _print_outcome(plan, plan.counts(), arguments)
 
 
 def redrive_all_verb(arguments: Namespace) -> int:
     """Retry all parked steps that match the arguments."""
-    with open_reader(arguments.journal) as reader:
+    with open_deployment(arguments) as deployment:
+        reader = deployment.reader
         letters = parked_steps(reader, arguments.store, arguments.message, arguments.coordination)
         if not letters:
             raise _not_parked("matches these options")
-        plan = plan_of(reader, services_by_owner(reader, arguments.journal), letters)
+        plan = plan_of(reader, deployment.services(), letters)
         reason = signed_reason(arguments.reason)
         counts = plan.counts() if arguments.dry_run else plan.carry_out(reader, reason)
     return _print_outcome(plan, counts, arguments)
@@ -85,10 +86,10 @@ def _not_parked(which: str) -> InvalidRequest:
     return InvalidRequest(f"no parked step {which}; `{command('dead-letters')}` lists them")
 
 
-def _redrive_one(reader: Reader, letters: list[DeadLetter], arguments: Namespace) -> int:
+def _redrive_one(deployment: Deployment, letters: list[DeadLetter], arguments: Namespace) -> int:
     operation, coordination = arguments.operation, letters[0].coordination_id
-    is_one = len(letters) == 1
-    driver = driver_of(reader, arguments.journal, coordination) if is_one else reader
+    service = deployment.driver_of(coordination) if len(letters) == 1 else None
+    driver = service or deployment.reader
     if not driver.redrive(operation, arguments.coordination, signed_reason(arguments.reason)):
         raise InvalidRequest(f"the step {operation} is no longer parked")
     if isinstance(driver, ServiceClient):

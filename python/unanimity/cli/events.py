@@ -19,7 +19,7 @@ from .journal import open_reader
 from .output import UsageError, print_json
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
 
 _PAGE_SIZE = 500
 # How often --follow polls for new events.

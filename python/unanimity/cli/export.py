@@ -25,7 +25,7 @@ from .output import UsageError, print_json_list
 
 if TYPE_CHECKING:
     from .._engine import RecordedCall
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
 
 
 __all__ = ["csv_rows", "export_verb", "pages"]

@@ -38,7 +38,7 @@ from .services import all_in_cluster, call_service, is_in_cluster
 
 if TYPE_CHECKING:
     from .._engine import JournalReader
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
 
 _DAY = 86_400.0
 # The default of retention.finished_days.

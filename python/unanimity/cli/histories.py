@@ -22,7 +22,7 @@ from .output import UsageError, report, warn
 from .workflows import chosen_runs
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
 
 _LIMIT = 100
 _FILTERS = ("state", "type", "store", "since", "until", "workflow", "label", "limit")

@@ -34,12 +34,12 @@ from .._workflows.client.run_listing import read_runs, reject_dispatcher, run_fi
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
-from .services import driver_of, is_in_cluster, reader_in_cluster, services_by_owner
+from .services import deployment_at, is_in_cluster, reader_in_cluster
 from .signature import signed_reason
 from .store_states import print_states
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Deployment, Reader
 
 
 # Stands in for the path when the journal is in a cluster.
@@ -54,6 +54,13 @@ def open_reader(path: str) -> Iterator[Reader]:
     else:
         with open_journal(path) as reader:
             yield reader
+
+
+@contextmanager
+def open_deployment(arguments: Namespace) -> Iterator[Deployment]:
+    """Open the deployment that a command's arguments name."""
+    with open_reader(arguments.journal) as reader:
+        yield deployment_at(arguments.journal, reader, arguments.settings)
 
 
 @contextmanager
@@ -109,15 +116,14 @@ def existing_journal(path: str) -> str:
 
 def status_verb(arguments: Namespace) -> int:
     """Count the coordinations by state."""
-    with open_reader(arguments.journal) as reader:
-        status = reader.status()
+    with open_deployment(arguments) as deployment:
+        reader, status = deployment.reader, deployment.status
         census = Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED)
         # A failed coordination that is still open is waiting for an operator.
         chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
         failed = reader.history(chosen)
         parked = [row["id"] for row in read_runs(reader, run_filter(None, "parked", None))]
-        # Do not count this process, which only reads.
-        others = len(set(status["instances_alive"]) - {reader.instance()})
+        others = len(deployment.service_processes())
         stores = stores_held_up(reader, arguments.journal)
     waiting = list(dict.fromkeys([*(row["coordination_id"] for row in failed), *parked]))
     status["runs"] = dict(census.totals())
@@ -133,7 +139,7 @@ def status_verb(arguments: Namespace) -> int:
 
 def stores_held_up(reader: Reader, journal: str) -> list[StoreState]:
     """Return the stores that running services report as paused or not responding."""
-    return one_per_store(states_of(services_by_owner(reader, journal)))
+    return one_per_store(states_of(deployment_at(journal, reader).services()))
 
 
 def _print_status(status: dict[str, Any], waiting: list[str], processes: int) -> None:
@@ -260,12 +266,12 @@ def resolve_verb(arguments: Namespace) -> int:
     reject_dispatcher(arguments.id)
     if arguments.id.startswith(ID_PREFIX):
         return _resolve_block(arguments)
-    if _dismiss(arguments):
-        return 0
-    if arguments.dry_run:
-        return _preview(arguments)
-    with open_reader(arguments.journal) as reader:
-        driver = driver_of(reader, arguments.journal, arguments.id)
+    with open_deployment(arguments) as deployment:
+        if deployment.is_dismissal(arguments.id, arguments.outcome):
+            return _dismiss(deployment, arguments)
+        driver = deployment.driver_of(arguments.id) or deployment.reader
+        if arguments.dry_run:
+            return _preview(deployment.reader, driver, arguments)
         if arguments.outcome == "retry" and not isinstance(driver, ServiceClient):
             raise InvalidRequest(
                 "no running service is configured with this coordination's stores; start one, "
@@ -309,49 +315,41 @@ def _resolve_block(arguments: Namespace) -> int:
     return 0
 
 
-def _dismiss(arguments: Namespace) -> bool:
-    """Dismiss the dropped work with the given id. Returns False if there is none."""
-    from .._engine import DISMISSED_TOPIC, DROPPED_ID
-    from .._operate.control.source import is_dismissal
-
-    with open_reader(arguments.journal) as reader:
-        if not is_dismissal(reader, arguments.id, arguments.outcome):
-            return False
-        if not arguments.dry_run:
-            reader.send(DROPPED_ID, DISMISSED_TOPIC, signed_reason(arguments.reason), arguments.id)
+def _dismiss(deployment: Deployment, arguments: Namespace) -> int:
+    """Dismiss the dropped work with the given id."""
+    if not arguments.dry_run:
+        deployment.resolve(arguments.id, arguments.outcome, signed_reason(arguments.reason))
     result = {"coordination_id": arguments.id, "dismissed": not arguments.dry_run}
     report(
         arguments,
         result,
         f"the dropped work {'would be' if arguments.dry_run else 'was'} dismissed",
     )
-    return True
+    return 0
 
 
-def _preview(arguments: Namespace) -> int:
+def _preview(reader: Reader, driver: Reader, arguments: Namespace) -> int:
     """Print what would be recorded, without recording it."""
     known = arguments.id
     if arguments.outcome == "retry":
         raise InvalidRequest(
             "retry cannot be used with --dry-run: the stores' responses are not known in advance"
         )
-    with open_reader(arguments.journal) as reader:
-        driver = driver_of(reader, arguments.journal, known)
-        row = reader.describe(known)
-        if row is None and describe_or_step(reader, known) is not None:
-            raise InvalidRequest(
-                f"'{known}' is a step of a workflow run, for which --dry-run is not available; "
-                f"see it with `{command('show', known)}`"
-            )
-        if row is None:
-            raise unknown_id(arguments)
-        is_open = row["completed_at"] is None
-        if driver is reader and is_open and row["owner"] in reader.status()["instances_alive"]:
-            raise InvalidRequest(
-                f"coordination '{known}' cannot be resolved from here: the process that is "
-                "running it is not responding; call service.resolve() in that process"
-            )
-        effects = driver.preview(known, arguments.outcome)
+    row = reader.describe(known)
+    if row is None and describe_or_step(reader, known) is not None:
+        raise InvalidRequest(
+            f"'{known}' is a step of a workflow run, for which --dry-run is not available; "
+            f"see it with `{command('show', known)}`"
+        )
+    if row is None:
+        raise unknown_id(arguments)
+    is_open = row["completed_at"] is None
+    if driver is reader and is_open and row["owner"] in reader.status()["instances_alive"]:
+        raise InvalidRequest(
+            f"coordination '{known}' cannot be resolved from here: the process that is "
+            "running it is not responding; call service.resolve() in that process"
+        )
+    effects = driver.preview(known, arguments.outcome)
     if arguments.json:
         print_json({"coordination_id": known, "would": effects})
     elif effects:
@@ -364,8 +362,8 @@ def _preview(arguments: Namespace) -> int:
 def abort_verb(arguments: Namespace) -> int:
     """Abort a coordination that is still undecided. Returns 1 if it is committed."""
     reject_dispatcher(arguments.id)
-    with open_reader(arguments.journal) as reader:
-        driver = driver_of(reader, arguments.journal, arguments.id)
+    with open_deployment(arguments) as deployment:
+        driver = deployment.driver_of(arguments.id) or deployment.reader
         if isinstance(driver, ServiceClient):
             driver.abort(arguments.id, signed_reason(arguments.reason))
             row = describe_or_step(driver, arguments.id)

@@ -1,4 +1,4 @@
-"""Finds the running services of a journal, which some commands call instead of opening it.
+"""Turns a `--journal` value into a `Deployment`, or into a temporary service.
 
 Only the process that drives a coordination can change it, and a cluster journal can be read only
 through a service on this machine. Invariant: if no service is running, commands operate on the
@@ -12,22 +12,19 @@ from argparse import Namespace
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext
 from contextvars import ContextVar
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base import workflow_names
-from .._base.journal_address import is_postgres_journal
 from .._exceptions import JournalError
-from .._operate.control.client import ServiceClient, running_services
-from .._operate.control.local_sockets import NODE
-from .._operate.control.source import service_driving
+from .._operate.control.client import ServiceClient
+from .._operate.control.deployment import Deployment
 from .output import UsageError
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
     from .._observe.history.records import CoordinationRecord
-    from .._operate.control.source import Reader, Service
+    from .._operate.control.deployment import Reader, Service
     from .._service import CoordinationService
 
 _Answer = TypeVar("_Answer")
@@ -42,6 +39,7 @@ __all__ = [
     "activity_of",
     "all_in_cluster",
     "call_service",
+    "deployment_at",
     "driver_of",
     "is_in_cluster",
     "reader_in_cluster",
@@ -63,12 +61,22 @@ def _is_node(folder: Path) -> bool:
         return False
 
 
+def deployment_at(
+    journal: str, reader: Reader | None = None, config: CoordinationConfig | None = None
+) -> Deployment:
+    """Return the deployment of a `--journal` value."""
+    if not is_in_cluster(journal):
+        return Deployment(journal, (), config, reader)
+    folder = node_folder.get() if journal == CLUSTER else journal
+    return Deployment(None, () if folder is None else (folder,), config, reader)
+
+
 def reader_in_cluster(journal: str) -> ServiceClient:
     """Return a running service through which a cluster journal can be read."""
-    folder = node_folder.get() if journal == CLUSTER else journal
-    services = [] if folder is None else _services_at(folder)
+    deployment = deployment_at(journal)
+    services = _clients(deployment)
     if not services:
-        location = "" if folder is None else f" with data_dir {folder}"
+        location = "".join(f" with data_dir {it}" for it in deployment.node_folders)
         raise JournalError(
             f"the journal is in a cluster, and no running service{location} is responding for "
             "this user on this machine; run this command where such a service is running, or "
@@ -84,8 +92,7 @@ def all_in_cluster(journal: str, arguments: Namespace) -> list[ServiceClient]:
             "this journal is in a cluster, so this command uses the stores of the running "
             "services; omit --store and --stores"
         )
-    reader = reader_in_cluster(journal)
-    return services_of(reader, journal)
+    return services_of(reader_in_cluster(journal), journal)
 
 
 def call_service(
@@ -126,23 +133,18 @@ def service_with(stores: Collection[str], services: list[ServiceClient]) -> Serv
     )
 
 
-def _services_at(folder: str) -> list[ServiceClient]:
-    # A node without a service has no coordinations to show.
-    return [one for one in running_services(folder) if one.owner != NODE]
+def _clients(deployment: Deployment) -> list[ServiceClient]:
+    return [it for it in deployment.services().values() if isinstance(it, ServiceClient)]
 
 
 def services_of(reader: Reader, journal: str) -> list[ServiceClient]:
     """Return the running services of the journal on this machine."""
-    if is_in_cluster(journal):
-        return _services_at(journal if journal != CLUSTER else node_folder.get() or "")
-    if is_postgres_journal(journal):
-        return running_services(journal, reader.cluster())
-    return running_services(journal)
+    return _clients(deployment_at(journal, reader))
 
 
 def services_by_owner(reader: Reader, journal: str) -> dict[str, Service]:
     """Return the running services keyed by instance id, which is the `owner` of a coordination."""
-    return {service.owner: service for service in services_of(reader, journal)}
+    return deployment_at(journal, reader).services()
 
 
 def activity_of(services: Mapping[str, Service], run: CoordinationRecord) -> str | None:
@@ -157,5 +159,4 @@ def driver_of(reader: Reader, journal: str, coordination_id: str) -> Reader:
 
     Otherwise return the journal, which rejects changes to the coordinations of live processes.
     """
-    services = partial(services_by_owner, reader, journal)
-    return service_driving(reader, services, coordination_id) or reader
+    return deployment_at(journal, reader).driver_of(coordination_id) or reader

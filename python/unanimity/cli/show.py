@@ -14,21 +14,19 @@ from .._base.formatting import plain
 from .._base.workflow_names import is_dispatcher
 from .._engine import QUEUE_WORKFLOW
 from .._observe.history.records import CoordinationRecord
-from .._operate.control.stuck import AFTER_SECONDS, OpenWork, find_open_work
+from .._operate.control.stuck import OpenWork
 from .._views.data import as_json, as_plain
 from .._views.model import View
 from .._views.shortened import shortened
 from .._views.text import text_of, text_table
 from .._workflows.client.dispatcher_listing import queues_in, schedules_in
 from .._workflows.client.run_description import read_run
-from .._workflows.client.step_records import describe_or_step
-from .journal import masked_record, open_reader, print_record, short_record, unknown_id
+from .journal import masked_record, open_deployment, print_record, short_record, unknown_id
 from .output import pairs, print_json, report, say
-from .services import services_by_owner
 from .store_states import print_states
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
     from .._workflows.client.run_description import WorkflowDescription
 
 _STEPS_MAX = 200
@@ -36,33 +34,20 @@ _STEPS_MAX = 200
 
 def show(arguments: Namespace) -> int:
     """Show the details of one coordination."""
-    with open_reader(arguments.journal) as reader:
-        row = describe_or_step(reader, arguments.id)
+    with open_deployment(arguments) as deployment:
+        reader, row = deployment.reader, deployment.describe(arguments.id)
         if row is None:
             raise unknown_id(arguments)
         if "run" in row and is_dispatcher(arguments.id):
             return _print_dispatcher(reader, row["run"], arguments)
-        is_open = row["completed_at"] is None
-        services = services_by_owner(reader, arguments.journal) if is_open else {}
-        service = services.get(row["owner"])
-        record = CoordinationRecord.from_engine(row)
-        if service is not None:
-            # While a coordination is open, only the process that drives it knows its votes.
-            row = service.describe_live(arguments.id) or row
-        if arguments.json and record._run is None:
-            return _print_json(row, arguments)
-        work, alive, processes = None, (), {}
-        if is_open:
-            status = reader.status()
-            alive, processes = status["instances_alive"], status["processes"]
+        is_open, record = row["completed_at"] is None, CoordinationRecord.from_engine(row)
+        processes = deployment.processes() if is_open else {}
+        run = None if record._run is None else read_run(reader, record, processes, processes)
         if arguments.json:
-            return _print_json(row, arguments, read_run(reader, record, alive, processes))
-        if is_open:
-            work = find_open_work(
-                reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
-            )
-        if record._run is not None:
-            _print_run(record, read_run(reader, record, alive, processes))
+            return _print_json(row, arguments, run)
+        work = deployment.open_work(only=record) if is_open else None
+        if run is not None:
+            _print_run(record, run)
         else:
             print_record(row, arguments)
     if work is not None:

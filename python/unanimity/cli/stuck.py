@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from functools import partial
 
 from .._base.formatting import plain
-from .._observe.history.records import ALL
 from .._operate.control.stuck import (
     AFTER_SECONDS,
     OPEN_MAX,
@@ -20,9 +18,8 @@ from .._operate.control.stuck import (
     sample_of,
 )
 from .._views.text import terminal_columns, text_table
-from .journal import open_reader
+from .journal import open_deployment
 from .output import print_json, say
-from .services import services_by_owner
 from .store_states import print_states
 
 __all__ = [
@@ -65,13 +62,8 @@ def _summary(causes: list[Cause]) -> str:
 
 def stuck_verb(arguments: Namespace) -> int:
     """List the stuck coordinations. Returns 1 if there are any."""
-    with open_reader(arguments.journal) as reader:
-        services = partial(services_by_owner, reader, arguments.journal)
-        status = reader.status()
-        alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(
-            reader, arguments.after, alive, processes, services, ALL, location=status["location"]
-        )
+    with open_deployment(arguments) as deployment:
+        work = deployment.open_work(arguments.after)
     groups = work.groups
     causes, shown = causes_of(groups), sample_of(groups, arguments.limit)
     if arguments.json:

@@ -10,22 +10,19 @@ import shutil
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import plain
-from .._observe.history.records import ALL, CoordinationRecord, history_filter
-from .._operate.control.stuck import OpenWork, find_open_work
+from .._observe.history.records import CoordinationRecord, history_filter
+from .._operate.control.stuck import OpenWork
 from .._views.text import terminal_columns, text_table
-from .journal import open_reader
+from .journal import open_deployment
 from .output import pairs, print_json, say
-from .services import services_by_owner
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader, Service
+    from .._operate.control.deployment import Deployment
 
 _FINISHED = ("committed", "aborted", "failed")
 _HEADERS = ("coordination", "state", "type", "age", "stores", "why stuck")
@@ -53,29 +50,19 @@ class Screen:
 class _Monitor:
     """Reads the data for each screen and computes the rate since the previous one."""
 
-    reader: Reader
-    services: Callable[[], Mapping[str, Service]]
+    deployment: Deployment
     after: float
     limit: int
     _before: tuple[float, int] | None = None
 
     def screen(self) -> Screen:
-        status = self.reader.status()
-        alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(
-            self.reader,
-            self.after,
-            alive,
-            processes,
-            self.services,
-            ALL,
-            location=status["location"],
-        )
+        deployment = self.deployment.fresh()
+        status, work = deployment.status, deployment.open_work(self.after)
         states = {name: count for name, count in status["states"].items() if count}
         return Screen(
             journal=status["location"],
             at=datetime.now(timezone.utc),
-            processes=len(work.alive),
+            processes=len(deployment.service_processes()),
             running=len(work.open) - len({one.coordination_id for one in work.stuck}),
             stuck=len(work.stuck),
             per_second=round(self._rate(states), 1),
@@ -95,7 +82,7 @@ class _Monitor:
     def _recent_rate(self) -> float:
         now = datetime.now(timezone.utc)
         chosen = history_filter(None, None, None, now - _RECENT, _RECENT_MAX, outline=True)
-        recent = self.reader.history(chosen)
+        recent = self.deployment.reader.history(chosen)
         if len(recent) < _RECENT_MAX:
             return len(recent) / _RECENT.total_seconds()
         oldest = CoordinationRecord.from_engine(recent[-1]).created_at
@@ -123,9 +110,8 @@ def _rows(work: OpenWork) -> list[dict[str, Any]]:
 def top_verb(arguments: Namespace) -> int:
     """Show the screen, once or until Ctrl-C."""
     is_once = arguments.once or arguments.json or not sys.stdout.isatty()
-    with open_reader(arguments.journal) as reader:
-        services = partial(services_by_owner, reader, arguments.journal)
-        monitor = _Monitor(reader, services, arguments.after, arguments.limit)
+    with open_deployment(arguments) as deployment:
+        monitor = _Monitor(deployment, arguments.after, arguments.limit)
         if not is_once:
             # Long lines are truncated instead, so that each row takes one line on the screen.
             terminal_columns.set(None)

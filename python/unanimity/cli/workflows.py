@@ -33,7 +33,7 @@ from .services import call_service, is_in_cluster, reader_in_cluster, services_o
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
     from .._workflows.client.run_listing import WorkflowSummary
 
 _Answer = TypeVar("_Answer")

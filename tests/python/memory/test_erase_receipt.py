@@ -30,7 +30,7 @@ from unanimity import (
 from unanimity._governance.erasure import eraser
 from unanimity._operate.console import page_cache
 from unanimity._operate.console.router import Console
-from unanimity._operate.control.source import Source
+from unanimity._operate.control.deployment import Deployment
 from unanimity._runtime.http_server import Request
 from unanimity.cli.journal import open_reader
 from unanimity.memory import Memory
@@ -323,8 +323,8 @@ async def test_a_console_page_that_refreshes_itself_loses_erased_data(
     async with service.transaction("of-ann") as tx:
         tx.on("rows").execute("INSERT INTO customer VALUES (7, ?, 'a secret')", ["ann"])
     request = Request("GET", "/coordination", "id=of-ann", {"x-renew": "1"})
-    with open_reader(journal := str(tmp_path / "j.db")) as reader:
-        pages = Console(Source(reader, dict, lambda: open_reader(journal)))
+    with open_reader(str(tmp_path / "j.db")) as reader:
+        pages = Console(Deployment(None, opened=reader))
         assert "a secret" in (await asyncio.to_thread(pages, request)).body
         await service.erase("ann", KEYS)
         assert "a secret" not in (await asyncio.to_thread(pages, request)).body

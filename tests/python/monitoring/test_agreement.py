@@ -1,4 +1,4 @@
-"""Every report has the same states and counts of runs, in a process that owns none of them."""
+"""Every report has the same runs, locks and stores, in a process that owns none of them."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
+    Inspector,
+    MemoryStore,
     Participant,
     Permanent,
     RaftConsensusService,
@@ -249,7 +251,8 @@ async def test_all_reports_agree_about_runs_in_every_state(journal):
     assert {states[id] for id in parked["coordination_ids"]} == {"parked"}
     assert (await heard.hear("backlog", "firing"))["details"]["queues"] == {"imports": backlog}
     await check_service(observer, runs)
-    assert "<h1>Parked work, Queue backlog: " in await asyncio.to_thread(check_tools, where(), runs)
+    overview = await asyncio.to_thread(check_tools, where(), runs)
+    assert re.search(r"<h1>2 alerts are firing, .*and \d+ runs need an operator</h1>", overview)
 
     # Any service with `workflows=` would take over the orphans.
     await observer.close()
@@ -275,6 +278,59 @@ async def test_another_process_reports_a_parked_transaction(journal):
     assert (details["count"], details["coordination_ids"]) == (1, ["e1"])
     assert [(it.kind, it.coordination_id) for it in await observer.stuck()] == [("parked", "e1")]
     assert Reading(observer.metrics.render()).value("coordination_journal_parked_transactions") == 1
+
+
+async def test_all_reports_agree_about_locks_stores_and_processes(journal):
+    (where, start), search = journal, Participant("search")
+
+    @search.operation("put")
+    async def put(_):
+        raise Permanent("the index is closed")
+
+    service = await start(None, search=search, stock=MemoryStore())
+    kind, operations = CoordinationType.EVENTUAL_CONSISTENCY, [{"store": "search", "type": "put"}]
+    await service.coordinate_transaction(CoordinationRequest("e1", kind, ["search"], operations))
+    await until(service.stuck)
+    inspector = Inspector(where())
+
+    def command(*words):
+        return run(*words, "--journal", where())
+
+    async def wait_for_report():
+        async with service.lock("report"):
+            pass
+
+    async def is_waiting():
+        return any(it.state == "waiting" for it in await service.locks("report"))
+
+    def check(expected):
+        (writer, _), (reader, _) = expected
+        rows = json.loads(command("locks", "report", "--json").stdout)
+        assert [(it["requester_id"], it["state"]) for it in rows] == expected
+        assert json.loads(command("deadlocks", "--json").stdout)["waits"] == {reader: [writer]}
+        assert command("pause", "stock", "--reason", "a repair").returncode == 0
+        with console(where()) as ask:
+            text = Outline(ask("/waits")).text
+            for requester, state in expected:
+                assert re.search(f"report{re.escape(requester)}.*?exclusive{state}", text)
+            assert "a repair" in Outline(ask("/stores")).text
+            assert "e1" in Outline(ask("/stuck")).text
+            # The console has the journal open.
+            status = command("status").stdout
+            assert re.search(r"^processes +1$", status, re.M) and "a repair" in status
+            assert json.loads(command("top", "--json").stdout)["processes"] == 1
+        assert [it["coordination_id"] for it in json.loads(command("stuck", "--json").stdout)] == [
+            "e1"
+        ]
+
+    async with service.lock("report"):
+        waiter = asyncio.create_task(wait_for_report())
+        await until(is_waiting)
+        locks = await service.locks("report")
+        assert await inspector.locks("report") == locks
+        await asyncio.to_thread(check, [(it.requester_id, it.state) for it in locks])
+    await waiter
+    assert [it.coordination_id for it in await inspector.stuck()] == ["e1"]
 
 
 async def test_a_gauge_says_when_counting_has_stopped(make_service, monkeypatch):

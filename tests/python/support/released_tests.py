@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from shutil import copytree, ignore_patterns, rmtree
+from shutil import copy, copytree, ignore_patterns, rmtree
 
 import pytest
 
@@ -53,6 +53,9 @@ def check_out(commit: str, folder: Path) -> None:
         copy_function=os.symlink,
         ignore=ignore_patterns("__pycache__"),
     )
+    # The console has no public constructor, and many tests request its pages through this file.
+    client = Path("tests", "python", "support", "operating", "console_client.py")
+    copy(ROOT / client, folder / client)
     (folder / "target").symlink_to(ROOT / "target")
 
 

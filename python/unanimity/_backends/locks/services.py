@@ -12,11 +12,10 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from ..._base.ids import is_minted_by, mint, this_process
-from ..._engine import JournalReader, without_secrets
+from ..._engine import without_secrets
 from . import LockInfo
 from .managers import PostgresLockManager, ZooKeeperLockManager
 from .native import NativeLockManager
-from .views import LockTable
 
 OWNERS_MAX = 50
 """How many coordinations a list of locks reads to find their processes."""
@@ -106,13 +105,3 @@ def holders_in(
     rows = {id: reader.describe(id) for id in ids[:OWNERS_MAX] if records}
     owners = {id: row["owner"] for id, row in rows.items() if row is not None}
     return processes_of(ids, records, owners)
-
-
-def table_of_journal(reader: Any) -> LockTable:
-    """List the locks of a journal's open coordinations, and say where other locks are."""
-    table = LockTable(reader.locks())
-    # A running service, which reads a cluster's journal, lists all locks of its manager.
-    records = parse(reader.services()) if isinstance(reader, JournalReader) else []
-    table.processes = holders_in(reader, table, records)
-    table.note = note_of_unlisted(it for it in records if not it.is_default)
-    return table

@@ -10,21 +10,19 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 
 from ..._base import erasures
 from ..._base.forks import cached_property
 from ..._base.formatting import count_of, is_blank
-from ..._exceptions import JournalError, UnanimityError
+from ..._exceptions import InvalidRequest, JournalError, UnanimityError
 from ..._observe.health import Problem
 from ..._observe.history.census import COUNT_MAX, RUN_STATES, Census
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import signed
 from ..._runtime.http_server import Request, Response
-from ..control.health import read_health
 from .access import form_fields
 from .html.actions import WITHOUT_REASON, FormError, limits_in, message_in
 from .html.frame import Frame, asset, notice, page
@@ -45,7 +43,7 @@ from .pages.open_work import OpenWorkView
 from .pages.refused import RecentRejections
 
 if TYPE_CHECKING:
-    from ..control.source import Source
+    from ..control.deployment import Deployment
 
 _REASON_CHARACTERS_MAX = 1_000
 # The fields that are filled in by the user or the script, and so are not encoded twice.
@@ -58,7 +56,7 @@ _CHANGED_MAX = 100
 _UNCACHED_PAGES = ("/drafts", "/draft")
 
 Query = Mapping[str, str]
-_Action = Callable[["Source", Mapping[str, str], str], tuple[str, str]]
+_Action = Callable[["Deployment", Mapping[str, str], str], tuple[str, str]]
 
 
 class PageContext:
@@ -66,7 +64,7 @@ class PageContext:
 
     def __init__(
         self,
-        source: Source,
+        source: Deployment,
         query: Query,
         census: Census,
         jobs: jobs.Jobs,
@@ -78,8 +76,7 @@ class PageContext:
         `changed` has the ids that this console's buttons have recently acted on. `etag` identifies
         the version that the browser is showing, and is None unless this is an automatic refresh.
         """
-        # Cache the services, because finding them connects to each one.
-        self.source = replace(source, services=cache(source.services))
+        self.source = source.fresh(census.status)
         self.reader = source.reader
         self.query = query
         self.census, self.status = census, census.status
@@ -111,7 +108,7 @@ class PageContext:
     @cached_property
     def problems(self) -> list[Problem]:
         """The dependencies that are unavailable."""
-        return read_health(self.source.config, self.source.services().values())
+        return self.source.problems()
 
     @cached_property
     def refused(self) -> RecentRejections:
@@ -122,7 +119,7 @@ class PageContext:
 class Console:
     """The console's pages for one source."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Deployment) -> None:
         """Serve this source. Nothing is read yet."""
         self._source = source
         self._pages = PageCache()
@@ -231,7 +228,8 @@ class Console:
         values["by"] = by
         try:
             is_signed = request.path not in _SIGNED_BY_SERVICE
-            location, done = act(self._source, values, signed(reason, by) if is_signed else reason)
+            reason = signed(reason, by) if is_signed else reason
+            location, done = act(self._source.fresh(), values, reason)
         except KeyError as missing:
             return self._message_page(
                 400, "The form is incomplete", f"The field {missing} is missing."
@@ -262,19 +260,19 @@ class Console:
 # ---- actions: each returns the URL of the result page and a confirmation message ----------------
 
 
-def _redrive(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _redrive(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.redrive(values["id"], values["operation"], reason)
     return url_of("/coordination", id=values["id"]), f"Retrying {values['operation']}"
 
 
-def _redrive_all(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _redrive_all(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     count = source.redrive_all(values["store"], reason, values.get("cause"))
     if not count:
         return "/", "There was nothing left to retry; the steps have already been retried"
     return "/", f"Retrying {count_of(count, 'step')}"
 
 
-def _resolve(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _resolve(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.resolve(values["id"], values["outcome"], reason)
     done = "The decision was recorded"
     if values["outcome"] == "retry":
@@ -282,28 +280,28 @@ def _resolve(source: Source, values: Mapping[str, str], reason: str) -> tuple[st
     return url_of("/coordination", id=values["id"]), done
 
 
-def _abort(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _abort(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.abort(values["id"], reason)
     return url_of("/coordination", id=values["id"]), f"{values['id']} was aborted"
 
 
-def _cancel_run(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _cancel_run(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.cancel_run(values["id"], reason)
     return url_of("/run", id=values["id"]), "The cancellation was requested"
 
 
-def _retry_run(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _retry_run(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.retry_run(values["id"], reason)
     return url_of("/run", id=values["id"]), "The retry was requested"
 
 
-def _send(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _send(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.send(values["id"], *message_in(values), reason)
     return url_of("/run", id=values["id"]), "The message was sent"
 
 
 def _schedule(
-    command: str, source: Source, values: Mapping[str, str], reason: str
+    command: str, source: Deployment, values: Mapping[str, str], reason: str
 ) -> tuple[str, str]:
     run_id = source.change_schedule(values["schedule"], command, reason, values["by"])
     if run_id is not None:
@@ -311,23 +309,26 @@ def _schedule(
     return "/workflows?show=schedules", f"{values['schedule']} was {command}d"
 
 
-def _queue(action: str, source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _queue(
+    action: str, source: Deployment, values: Mapping[str, str], reason: str
+) -> tuple[str, str]:
     limits = limits_in(values) if action == "override" else {}
     queue = source.operator().change_queue(values["queue"], action, reason, values["by"], limits)
     return "/workflows?show=queues", f"The change of {queue.name} was recorded"
 
 
-def _pause(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _pause(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.pause(values["store"], reason, values["by"])
     return "/stores", f"{values['store']} is paused"
 
 
-def _resume(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
-    source.resume(values["store"], reason, values["by"])
+def _resume(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+    if not any(source.resume(values["store"], reason, values["by"])):
+        raise InvalidRequest(f"store {values['store']} is no longer paused")
     return "/stores", f"{values['store']} was resumed"
 
 
-def _release(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def _release(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     count = source.release(values["holder"], reason)
     return "/waits", f"{count_of(count, 'lock')} released"
 

@@ -9,9 +9,9 @@ if TYPE_CHECKING:
 
     from ..._backends.consensus.raft import RaftConsensusService
     from ..._base.secrets import Secrets
+    from ..control.deployment import Deployment
     from ..control.endpoint import Guard
     from ..control.handler import Pages
-    from ..control.source import Source
 
 
 class ConsoleSite:
@@ -23,7 +23,7 @@ class ConsoleSite:
 
         return Access(tokens, hosts, read_tokens)
 
-    def service_pages(self, source: Source) -> Pages:
+    def service_pages(self, source: Deployment) -> Pages:
         """Return the pages of a service."""
         from .router import Console
 

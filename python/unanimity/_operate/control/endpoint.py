@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from ..._config import CoordinationConfig
     from ..._governance.service import AuditedService
     from ..._runtime.http_server import HttpServer, Pending, Request, Response
+    from .deployment import Deployment
     from .handler import Handler, Pages
     from .shared_address import AddressLock
-    from .source import Source
 
 _logger = logger("unanimity.control")
 
@@ -59,7 +59,7 @@ class Site(Protocol):
     def guard(self, tokens: Secrets | None, hosts: set[str], read_tokens: Secrets | None) -> Guard:
         """Return the guard that accepts these tokens and host names."""
 
-    def service_pages(self, source: Source) -> Pages:
+    def service_pages(self, source: Deployment) -> Pages:
         """Return the pages of a service."""
 
     def node_pages(self, node: RaftConsensusService, loop: asyncio.AbstractEventLoop) -> Pages:

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
-from ..._base.journal_address import is_postgres_journal, shown_journal
+from ..._base.journal_address import shown_journal
 from ..._base.log import logger
+from ..._base.paths import is_dir
 from ..._coordination.internals import Internals
 from ..._exceptions import ServiceClosed, UnanimityError
 from ..._observe.health import problems_in
@@ -23,14 +24,14 @@ from ..._observe.metrics_server import metrics_response
 from ..._observe.prometheus import PrometheusMetrics, reads_engine
 from ..._runtime.http_server import Pending, Request, Response
 from ..._runtime.threads import Threads
-from . import api, local_sockets
+from . import api
 from .readiness import problems_of, warnings_of
 
 if TYPE_CHECKING:
     from ..._backends.consensus.raft import RaftConsensusService
     from ..._governance.service import AuditedService
+    from .deployment import Deployment
     from .service_reader import ServiceReader
-    from .source import Service, Source
 
 _logger = logger("unanimity.control")
 
@@ -125,7 +126,7 @@ def respond_in_thread(threads: Threads, answer: Callable[[], Response]) -> Pendi
 def handler_of_service(
     service_ref: weakref.ref[AuditedService],
     loop: asyncio.AbstractEventLoop,
-    make_pages: Callable[[Source], Pages],
+    make_pages: Callable[[Deployment], Pages],
 ) -> Handler:
     """Create the handler of a service."""
     service = service_ref()
@@ -148,26 +149,15 @@ def handler_of_service(
     )
 
 
-def source_of(service: AuditedService, loop: asyncio.AbstractEventLoop) -> Source:
-    """Return a console data source for a service and the other services of its journal."""
-    from .client import running_services
+def source_of(service: AuditedService, loop: asyncio.AbstractEventLoop) -> Deployment:
+    """Return the deployment of a service, which reads the journal through that service."""
+    from .deployment import Deployment
     from .service_reader import ServiceReader
-    from .source import Source
 
-    reader = ServiceReader(service, loop)
-    location = Internals(service).journal_location()
-    options = () if location is None else (("journal", shown_journal(location)),)
-
-    def services() -> dict[str, Service]:
-        journal_id, instance = reader.coordinator().identity()
-        found: dict[str, Service] = {instance: reader}
-        if (where := Internals(reader.service()).journal_location()) is not None:
-            database_id = journal_id if is_postgres_journal(where) else None
-            others = running_services(where, database_id, excluded=instance)
-            found.update({one.owner: one for one in others if one.owner != local_sockets.NODE})
-        return found
-
-    return Source(reader, services, lambda: nullcontext(reader), options)
+    where = Internals(service).journal_location()
+    options = () if where is None else (("journal", shown_journal(where)),)
+    journal, folders = (None, (where,)) if where and is_dir(where) else (where, ())
+    return Deployment(journal, folders, opened=ServiceReader(service, loop), options=options)
 
 
 def restart_reason(service: AuditedService | None) -> str | None:

@@ -22,7 +22,7 @@ from .cluster import status_of_cluster
 
 if TYPE_CHECKING:
     from ..._config import CoordinationConfig
-    from .source import Service
+    from .deployment import Service
 
 _NATS_PORT = 4222
 

@@ -19,7 +19,7 @@ from ..._observe.history.steps import DeadLetter, chosen_letters, is_projection
 from ..._workflows.client.run_listing import read_runs, run_filter
 
 if TYPE_CHECKING:
-    from .source import Reader, Service
+    from .deployment import Reader, Service
 
 # Steps per call to a service: few enough to finish within the timeout on a slow disk.
 _BATCH = 500

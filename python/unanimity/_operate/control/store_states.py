@@ -17,7 +17,7 @@ from ..._base.workflow_names import workflows_in
 from ..._exceptions import UnanimityError
 
 if TYPE_CHECKING:
-    from .source import Service
+    from .deployment import Service
 
 
 @dataclass(frozen=True)

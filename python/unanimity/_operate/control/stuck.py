@@ -55,7 +55,7 @@ from ..._workflows.client.run_listing import (
 from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
-    from .source import Reader, Service
+    from .deployment import Reader, Service
 
 _Schedules = list[tuple[dict[str, Any], ScheduleSummary]]
 AFTER_SECONDS = 30.0

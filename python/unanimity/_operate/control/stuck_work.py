@@ -9,9 +9,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ..._base.formatting import journal_options
 from ..._base.module_names import keep_module_name
-from ..._observe.history.records import ALL
 from ..._runtime.bridge import in_thread
 from ..._views.model import Table, View
 from ..._views.viewed import Printed
@@ -51,29 +49,9 @@ class StuckWork(list["Stuck"], Printed):
 async def find_stuck(service: AuditedService, after_seconds: float) -> StuckWork:
     """Find the stuck work in a service's journal, using a worker thread."""
     from .handler import source_of
-    from .stuck import find_open_work
 
-    source = source_of(service, asyncio.get_running_loop())
-
-    def find() -> StuckWork:
-        # Suggested commands include these options, and this thread has no command line to supply
-        # them.
-        journal_options.set(source.options)
-        status = source.reader.status()
-        alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(
-            source.reader,
-            after_seconds,
-            alive,
-            processes,
-            source.services,
-            ALL,
-            location=status["location"],
-        )
-        return StuckWork(work.stuck)
-
-    found: StuckWork = await in_thread(find)
-    return found
+    deployment = source_of(service, asyncio.get_running_loop())
+    return StuckWork((await in_thread(lambda: deployment.open_work(after_seconds))).stuck)
 
 
 keep_module_name(__name__)

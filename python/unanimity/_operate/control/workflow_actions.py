@@ -25,7 +25,7 @@ from ..._workflows.declarations.queues import Queue
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
     from ..._workflows.worker.service_workflows import Workflows
-    from .source import Service
+    from .deployment import Service
 
 Report = Callable[[dict[str, Any]], object]
 """Receives the progress of an operation."""

@@ -1,8 +1,8 @@
 """`Inspector`: a read-only view of an entire deployment, for notebooks and scripts.
 
-`deployment` locates the journal, `reading` has the connections of one call, `locks` chooses the
-source of the locks, and `overview` combines everything. Invariants: nothing is written; nothing
-stays open between calls; a part that cannot be read is reported as unknown, never as empty.
+`location` interprets its arguments, a `Deployment` answers each call, and `overview` combines
+everything. Invariants: nothing is written; nothing stays open between calls; a part that cannot be
+read is reported as unknown, never as empty.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
+from itertools import islice
+from time import time_ns
 from typing import Any, TypeVar
 
 from ..._backends.consensus.views import ClusterStatus
@@ -18,22 +20,23 @@ from ..._base.arguments import checked_count, checked_text
 from ..._config import CoordinationConfig
 from ..._coordination.inspection import ServiceInspection
 from ..._coordination.outcome_lookup import status_for_caller
+from ..._exceptions import LockError
 from ..._observe.history.records import ALL, CoordinationRecord
 from ..._runtime.bridge import in_thread
-from ..._types import CoordinationResult
+from ..._types import CoordinationResult, TransactionState
 from ..._workflows.client.dispatcher_listing import (
     QueueList,
     ScheduleList,
     find_queues,
     find_schedules,
 )
-from ..._workflows.client.run_listing import RunList, run_filter
+from ..._workflows.client.run_description import display_with_steps, read_run
+from ..._workflows.client.run_listing import RunList, find_runs, run_filter
+from ..control.deployment import Deployment
 from ..control.stuck import AFTER_SECONDS, open_coordinations
 from ..control.stuck_work import StuckWork
-from .deployment import locate
-from .locks import read_locks
-from .overview import DeploymentOverview
-from .reading import Reading
+from .location import locate
+from .overview import DeploymentOverview, cluster_of
 
 _Result = TypeVar("_Result")
 
@@ -64,15 +67,15 @@ class Inspector(ServiceInspection):
         **overrides: Any,
     ) -> None:
         """Read the configuration. No server is contacted yet."""
-        self._deployment = locate(source, overrides)
+        self._deployment, self._is_configured = locate(source, overrides)
 
     def __repr__(self) -> str:
         return f"Inspector({self._deployment.label!r})"
 
-    async def _read(self, query: Callable[[Reading], _Result]) -> _Result:
+    async def _read(self, query: Callable[[Deployment], _Result]) -> _Result:
         def read() -> _Result:
-            with closing(Reading(self._deployment)) as reading:
-                return query(reading)
+            with closing(self._deployment.fresh()) as deployment:
+                return query(deployment)
 
         result: _Result = await in_thread(read)
         return result
@@ -83,18 +86,18 @@ class Inspector(ServiceInspection):
         It has the number of coordinations in each state, the unfinished and the stuck work, the
         locks, the status of the cluster, and the queues.
         """
-        return await self._read(DeploymentOverview)
+        return await self._read(lambda it: DeploymentOverview(it, self._is_configured))
 
     async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
         """Return a coordination's current state or final result, or None if the id is unknown."""
         return await status_for_caller(self, checked_text(coordination_id, "coordination_id"))
 
     async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
-        return await self._read(lambda it: it.result(coordination_id))
+        return await self._read(lambda it: _result(it.describe(coordination_id), coordination_id))
 
     async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
         checked_text(coordination_id, "coordination_id")
-        return await self._read(lambda it: it.record(coordination_id))
+        return await self._read(lambda it: _record(it, coordination_id))
 
     async def _history_rows(
         self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Result]
@@ -128,9 +131,7 @@ class Inspector(ServiceInspection):
         """
         if resource_id is not None:
             checked_text(resource_id, "resource_id")
-        table = (await self._read(read_locks)).table()
-        table[:] = [it for it in table if resource_id in (None, it.resource_id)]
-        return table
+        return (await self._read(Deployment.locks)).table(resource_id)
 
     async def locks_graph(self) -> WaitGraph:
         """Return a graph that shows which lock requesters are waiting for which lock holders.
@@ -138,11 +139,14 @@ class Inspector(ServiceInspection):
         If the inspector cannot read all locks and waiting requests, the call raises `LockError`
         with the reason. It does not return an incomplete graph, which could hide a deadlock.
         """
-        return (await self._read(read_locks)).graph()
+        locks = await self._read(Deployment.locks)
+        if not locks.is_complete:
+            raise LockError(f"the wait-for graph is unknown: {locks.note}")
+        return locks.graph()
 
     async def cluster(self) -> ClusterStatus | None:
         """Return the Raft cluster's leader and each node's health, or None without a cluster."""
-        return await self._read(Reading.cluster)
+        return await self._read(lambda it: cluster_of(it, self._is_configured))
 
     async def runs(
         self,
@@ -158,7 +162,9 @@ class Inspector(ServiceInspection):
         """
         chosen = run_filter(workflow, state, labels)
         checked_count(limit, "limit")
-        return await self._read(lambda it: it.runs(chosen, limit))
+        return await self._read(
+            lambda it: RunList(islice(find_runs(it.reader, chosen, it.processes()), limit))
+        )
 
     async def queues(self) -> QueueList:
         """List the workflow queues, each with its name, limits, and waiting and running work.
@@ -170,3 +176,31 @@ class Inspector(ServiceInspection):
     async def schedules(self) -> ScheduleList:
         """List the workflow schedules, each with its id and the time of its next run."""
         return await self._read(lambda it: find_schedules(it.reader))
+
+
+def _record(deployment: Deployment, id: str) -> CoordinationRecord | None:
+    row = deployment.describe(id)
+    record = None if row is None else CoordinationRecord.from_engine(row)
+    if record is not None and record._run is not None:
+        processes = deployment.processes()
+        display_with_steps(record, read_run(deployment.reader, record, processes, processes))
+    return record
+
+
+def _result(row: dict[str, Any] | None, id: str) -> CoordinationResult | None:
+    if row is None:
+        return None
+    # An open step has no outcome, and an earlier release reports none for foreign work.
+    outcome = row["outcome"] or row.get("open_outcome") or {}
+    until = row["completed_at"] or max(time_ns() // 1000, row["updated_at"])
+    return CoordinationResult(
+        coordination_id=id,
+        success=outcome.get("success", row["state"] == "committing"),
+        final_state=TransactionState(outcome.get("state", row["state"])),
+        error_message=row["error_message"],
+        execution_duration_ms=max(until - row["created_at"], 0) // 1000,
+        participating_stores=row["participating_stores"],
+        operations_completed=outcome.get("operations_completed", 0),
+        operations_failed=outcome.get("operations_failed", 0),
+        code=outcome.get("code"),
+    )

@@ -10,9 +10,11 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import TypeVar
 
+from ..._backends.consensus.views import ClusterStatus
 from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of
-from ..._exceptions import UnanimityError
+from ..._config.node import has_cluster
+from ..._exceptions import ConfigError, UnanimityError
 from ..._observe.health import alerts_of
 from ..._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
 from ..._observe.history.overview import Overview
@@ -20,10 +22,8 @@ from ..._observe.history.records import CoordinationRecord, History, history_fil
 from ..._views.model import Facts, Section, State, Table, Trouble, View
 from ..._views.viewed import Viewed
 from ..._workflows.client.dispatcher_listing import find_queues
-from ..control.stuck import AFTER_SECONDS
+from ..control.deployment import Deployment
 from ..control.stuck_work import StuckWork
-from .locks import read_locks
-from .reading import Reading
 
 _Part = TypeVar("_Part")
 _ROWS_MAX = 12
@@ -32,14 +32,14 @@ _ROWS_MAX = 12
 class DeploymentOverview(Overview):
     """The state of all processes. `unknown` has the reason for each part that is missing."""
 
-    def __init__(self, reading: Reading) -> None:
+    def __init__(self, reading: Deployment, is_configured: bool) -> None:
         """Read all parts."""
         reader = reading.reader
-        status, problems = reading.status(), reading.problems()
+        status, problems = reading.status, reading.problems()
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
-        work = reading.open_work(AFTER_SECONDS)
-        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX))
+        work = reading.open_work()
+        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX, outline=True))
         super().__init__(
             {**status, "states": without_runs(status["states"], self.runs)},
             [record.coordination_id for record in work.open],
@@ -51,12 +51,12 @@ class DeploymentOverview(Overview):
         self.stuck = StuckWork(work.stuck)
         self.queues = find_queues(reader)
         self.unknown: dict[str, str] = {}
-        self.cluster = self._attempt("cluster", reading.cluster)
+        self.cluster = self._attempt("cluster", lambda: cluster_of(reading, is_configured))
         self.locks = None
         if error := next((str(it) for it in problems if it.part == "lock_manager"), None):
             self.unknown["locks"] = error
         else:
-            self.locks = self._attempt("locks", lambda: read_locks(reading).table())
+            self.locks = self._attempt("locks", lambda: reading.locks().table())
         if self.locks is not None and self.locks.note is not None:
             self.unknown["locks"] = self.locks.note
         self.alerts: dict[str, str] = {}
@@ -135,6 +135,17 @@ class DeploymentOverview(Overview):
             for it in reversed(self._open)
         ]
         return Table("active", ("id", "state", "stores", "open for", "process"), rows)
+
+
+def cluster_of(deployment: Deployment, is_configured: bool) -> ClusterStatus | None:
+    """Return the cluster's status, or None if it is certain that there is no cluster."""
+    names_one = deployment.config is not None and has_cluster(deployment.config)
+    if not (is_configured or names_one or deployment.services()):
+        raise ConfigError(
+            "a journal does not record whether its services use a Raft cluster",
+            hint="pass the deployment's YAML file",
+        )
+    return deployment.cluster()
 
 
 def _tables(title: str, part: Viewed) -> list[Table]:

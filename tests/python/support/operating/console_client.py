@@ -10,10 +10,9 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from unanimity._operate.console.router import Console
-from unanimity._operate.control.source import Source
 from unanimity._runtime.http_server import Request, Response
 from unanimity.cli.journal import open_reader
-from unanimity.cli.services import is_in_cluster, services_of
+from unanimity.cli.services import deployment_at
 from unanimity.cli.workflows import in_own_service
 
 
@@ -21,19 +20,11 @@ from unanimity.cli.workflows import in_own_service
 def console(journal: Path):
     """Return a function that requests console pages of a journal, like `unanimity console`."""
     with open_reader(str(journal)) as reader:
-
-        def services():
-            return {one.owner: one for one in services_of(reader, str(journal))}
-
-        pages = Console(
-            Source(
-                reader,
-                services,
-                lambda: open_reader(str(journal)),
-                (),
-                None if is_in_cluster(str(journal)) else partial(in_own_service, str(journal)),
-            )
-        )
+        deployment = deployment_at(str(journal), reader)
+        deployment.open_for_writing = partial(open_reader, str(journal))
+        if deployment.journal is not None:
+            deployment.in_own_service = partial(in_own_service, str(journal))
+        pages = Console(deployment)
 
         def ask(path: str, form: dict[str, str] | None = None, **query: str) -> Response:
             if form is None:

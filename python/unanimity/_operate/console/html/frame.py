@@ -347,6 +347,7 @@ section > p:first-child { margin-top: 0; }
 .whole { white-space: pre-wrap; max-height: 24rem; overflow: auto; }
 .message { border-left: 4px solid var(--accent); }
 .message.bad { border-color: var(--bad); }
+.scale { margin: 0; font-size: .87rem; border-bottom: 1px dashed var(--line); }
 .bars { display: flex; gap: 2px; height: 5.5rem; border-bottom: 1px solid var(--line); }
 .bars span { flex: 1; display: flex; flex-direction: column; justify-content: flex-end; gap: 1px; }
 .bars i { background: var(--good); min-height: 2px; opacity: .45; }

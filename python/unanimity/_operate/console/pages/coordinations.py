@@ -283,7 +283,7 @@ def _cursor_after(rows: Sequence[dict[str, Any]], until: int | None, skip: int) 
 def one(context: PageContext, frame: Frame, coordination_id: str | None = None) -> Response:
     """Show the details of one coordination."""
     wanted = context.query.get("id", "") if coordination_id is None else coordination_id
-    row = context.source.describe(wanted)
+    row = context.source.describe(wanted, or_step=False)
     if row is None and (refusal := context.refused.find(wanted)) is not None:
         return _rejection_page(frame, refusal)
     if row is None and (of_call := page_of_call(context, frame, wanted)) is not None:

@@ -26,7 +26,7 @@ from ..html.markup import Markup, facts, link_to_run, pill, table, tag, time_ago
 from .open_work import link_to
 
 if TYPE_CHECKING:
-    from ...control.source import Service, Source
+    from ...control.deployment import Deployment, Service
     from ..router import PageContext
 
 Row = dict[str, Any]
@@ -205,7 +205,7 @@ def _facts(row: Row) -> Markup:
     return section("Facts", facts(fact for fact in about if fact[1] is not None))
 
 
-def services_with(source: Source, id: str) -> Iterator[tuple[Service, dict[str, Any]]]:
+def services_with(source: Deployment, id: str) -> Iterator[tuple[Service, dict[str, Any]]]:
     """Yield each service that has a draft, with its row. Then raise if one could not be asked."""
     services = source.services()
     failure: UnanimityError | None = None if services else ServiceClosed(NO_SERVICE)
@@ -221,7 +221,7 @@ def services_with(source: Source, id: str) -> Iterator[tuple[Service, dict[str, 
         raise failure
 
 
-def _in_service(source: Source, id: str, act: Callable[[Service], _Answer]) -> _Answer:
+def _in_service(source: Deployment, id: str, act: Callable[[Service], _Answer]) -> _Answer:
     failure: UnanimityError = InvalidRequest(f"there is no draft {id}; it may have been deleted")
     for service, _ in services_with(source, id):
         try:
@@ -233,7 +233,7 @@ def _in_service(source: Source, id: str, act: Callable[[Service], _Answer]) -> _
 
 
 def decide(
-    decision: str, source: Source, values: Mapping[str, str], reason: str
+    decision: str, source: Deployment, values: Mapping[str, str], reason: str
 ) -> tuple[str, str]:
     """Reject a draft, or approve the content that has the form's digest."""
     id, by, digest = values["id"], values["by"], values["digest"]
@@ -244,7 +244,7 @@ def decide(
     return url_of("/draft", id=id), _CONFIRMATIONS.get(state, "")
 
 
-def revert(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+def revert(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     """Propose the inverse of a draft, and lead to the new proposal."""
     id = values["id"]
     inverse = _in_service(source, id, lambda it: it.revert_draft(id, values["by"], reason))

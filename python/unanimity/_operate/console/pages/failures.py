@@ -19,7 +19,7 @@ from ..html.markup import Markup, sentence, tag, time_ago, url_of
 from ..html.wording import in_words
 
 if TYPE_CHECKING:
-    from ...control.source import Reader
+    from ...control.deployment import Reader
 
 # The states of unsuccessful coordinations, in the format of the list's filter.
 BAD = "aborted,failed"

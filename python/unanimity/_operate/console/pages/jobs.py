@@ -29,7 +29,7 @@ from .coordinations import parse_time
 from .workflows import FILTERS, label_in, states_for
 
 if TYPE_CHECKING:
-    from ...control.source import Source
+    from ...control.deployment import Deployment
     from ..router import PageContext
 
 _logger = logger("unanimity.control")
@@ -106,7 +106,7 @@ class Jobs:
         wait([job.outcome], _WAIT_SECONDS)
         return url_of("/job", job=key), ""
 
-    def plan_rerun(self, source: Source, values: Mapping[str, str], _: str) -> _Next:
+    def plan_rerun(self, source: Deployment, values: Mapping[str, str], _: str) -> _Next:
         """Show the plan of a rerun."""
         chosen = values["id"], values.get("new_id"), _answers_in(values)
 
@@ -117,7 +117,7 @@ class Jobs:
         job = Job("Rerun", [("run", link_to_run(chosen[0])), *_facts_of(chosen[2])], confirm)
         return self._start(job, lambda: source.operator().plan_rerun(*chosen))
 
-    def count_runs(self, source: Source, values: Mapping[str, str], _: str) -> _Next:
+    def count_runs(self, source: Deployment, values: Mapping[str, str], _: str) -> _Next:
         """Show what a bulk action would do to the runs that match a filter of the run list."""
         kind, answers = values["bulk"], _answers_in(values)
         workflow, state, label, cause, after, before = (values.get(name, "") for name in FILTERS)
@@ -167,13 +167,13 @@ class Jobs:
 
         return start("a preview", start)
 
-    def confirm(self, _: Source, values: Mapping[str, str], reason: str) -> _Next:
+    def confirm(self, _: Deployment, values: Mapping[str, str], reason: str) -> _Next:
         """Carry out a preview."""
         if (confirm := self.get(values["job"]).confirm) is None:
             raise InvalidRequest("the action has already started")
         return confirm(reason)
 
-    def stop(self, _: Source, values: Mapping[str, str], __: str) -> _Next:
+    def stop(self, _: Deployment, values: Mapping[str, str], __: str) -> _Next:
         """Stop a bulk action. What it has changed stays changed."""
         job = self.get(values["job"])
         job.is_stopped = True

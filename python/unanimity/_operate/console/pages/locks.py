@@ -8,25 +8,25 @@ its wait chain, not to the waiters ahead of it.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from ...._backends.locks.views import WaitGraph, with_process
 from ...._base.formatting import count_of, enum_value
-from ...._exceptions import LockError, UnanimityError
+from ...._exceptions import LockError
 from ...._observe.history.records import CoordinationRecord
 from ...._runtime.http_server import Response
 from ..html.actions import actions, for_record, release
 from ..html.frame import Frame, case, notice, page, section
-from ..html.markup import Markup, age, drawing, join, pill, table, tag, url_of
+from ..html.markup import Markup, age, drawing, pill, table, tag, url_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from ...._backends.locks import LockInfo
-    from ...control.source import Service, Source
+    from ...control.deployment import Deployment
+    from ...control.locks import Locks
     from ..router import PageContext
     from .refused import RecentRejections
 
@@ -43,47 +43,28 @@ INTENTS = ("intent_shared", "intent_exclusive")
 
 def waits(context: PageContext, frame: Frame) -> Response:
     """Draw the wait-for graph and list the locks."""
-    parts: list[object] = []
-    services = context.source.services().values()
-    waits: dict[str, list[str]] = {}
-    wants: dict[str, list[str]] = {}
-    processes: dict[str, str] = {}
-    unlisted: str | None = None
-    for service in services:
-        try:
-            found = service.waits()
-        except LockError as error:
-            return page(frame, "/waits", "Locks", notice(str(error), is_bad=True))
-        except UnanimityError as error:
-            parts.append(notice(str(error)))
-            continue
-        waits.update(found["waits"])
-        wants.update(found["wants"])
-        processes.update(found.get("processes", {}))
-        unlisted = unlisted or found.get("note")
-    if unlisted:
-        parts.append(notice(f"The list may be incomplete, because {unlisted}."))
-    if services:
-        parts.append(_graph(WaitGraph(waits, wants)))
-    else:
-        words = (
-            "Only a running service can list the waiters, and no service run by this user on "
-            "this machine is responding."
-        )
-        parts.append(tag("p", words, class_="note"))
+    try:
+        locks = context.source.locks()
+    except LockError as error:
+        return page(frame, "/waits", "Locks", notice(str(error), is_bad=True))
+    unlisted, services = locks.note, context.source.services()
+    parts: list[object] = [
+        notice(f"The list may be incomplete, because {unlisted}.") if unlisted else None,
+        _graph(locks.graph()),
+    ]
     holder = context.query.get("of")
-    chosen = [one for one in _all_locks(context) if not holder or one.requester_id == holder]
+    chosen = [one for one in locks.infos if not holder or one.requester_id == holder]
     # Hide intent locks: the engine takes them for a store's keys, which are already listed.
     chosen = [
         one for one in chosen if one.state == "waiting" or enum_value(one.lock_type) not in INTENTS
     ]
     chosen.sort(key=lambda one: (one.resource_id, one.position))
-    rows = [_row(context, one, bool(services), processes) for one in chosen[:_ROWS]]
+    rows = [_row(context, one, bool(services), locks.processes) for one in chosen[:_ROWS]]
     note: object = tag("span", count_of(len(chosen), "lock"), class_="note") if chosen else None
     if holder:
         note = tag("a", "All locks", href="/waits")
     title = f"Locks of {holder}" if holder else "Locks"
-    headers = ("lock", "requester", "state", "age", "")
+    headers = ("lock", "requester", "mode", "state", "age", "")
     parts.append(
         section(title, table(headers, rows, "" if unlisted else "No locks are held."), note=note)
     )
@@ -97,30 +78,15 @@ def _row(
     who, is_held = lock.requester_id, lock.state != "waiting"
     is_open = who in context.open_work.records
     to = url_of("/coordination", id=who) if is_open else url_of("/waits", of=who)
-    shared = " (shared)" if "shared" in enum_value(lock.lock_type) else ""
     button = actions([release(who, lock.resource_id)]) if is_held and is_running else None
     return (
         lock.resource_id,
         tag("a", with_process(who, processes), href=to),
-        join([pill("held" if is_held else "waiting"), shared]),
+        enum_value(lock.lock_type).replace("_", " "),
+        pill("held" if is_held else "waiting"),
         age(lock.since),
         "" if is_open or button is None else button,
     )
-
-
-def _all_locks(context: PageContext) -> list[LockInfo]:
-    """Read the locks from all services, or else those of open coordinations from the journal."""
-    found: dict[tuple[object, ...], LockInfo] = {}
-    for service in context.source.services().values():
-        with suppress(UnanimityError):
-            # Services that share a lock manager report the same locks.
-            found.update(
-                {
-                    (it.resource_id, it.requester_id, it.state, it.lock_id): it
-                    for it in service.locks()
-                }
-            )
-    return list(found.values()) or list(context.reader.locks())
 
 
 def _graph(graph: WaitGraph) -> Markup | None:
@@ -152,7 +118,7 @@ class BlockingHolder:
     name: str
     """The holder with its process."""
 
-    def case(self, source: Source) -> Markup:
+    def case(self, source: Deployment) -> Markup:
         """Render the holder, with a link to it and a button that ends the wait."""
         row = source.describe(self.holder)
         record = None if row is None else CoordinationRecord.from_engine(row)
@@ -192,27 +158,12 @@ def listed(names: list[str]) -> str:
     return ", ".join(names[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def blocking_holders(
-    services: Iterable[Service], refused: RecentRejections
-) -> list[BlockingHolder]:
+def blocking_holders(found: Locks, refused: RecentRejections) -> list[BlockingHolder]:
     """Find the holders that block others or have held a lock for a long time.
 
-    Holders with the most waiters come first. Raises LockError if a lock manager is unavailable.
+    Holders with the most waiters come first.
     """
-    waits: dict[str, list[str]] = {}
-    locks: list[LockInfo] = []
-    processes: dict[str, str] = {}
-    for service in services:
-        try:
-            locks += service.locks()
-            found = service.waits()
-            waits.update(found["waits"])
-            processes.update(found.get("processes", {}))
-        except LockError:
-            raise
-        except UnanimityError:
-            # The service has just exited, or its manager cannot list locks.
-            continue
+    waits, locks, processes = found.waits, found.infos, found.processes
     waiting_since = {one.requester_id: one.since for one in locks if one.state == "waiting"}
     now = datetime.now(timezone.utc)
     queues: dict[str, list[str]] = {}
@@ -266,7 +217,7 @@ def _root_holder(
     return None
 
 
-def lock_section(found: list[BlockingHolder], source: Source) -> Markup | None:
+def lock_section(found: list[BlockingHolder], source: Deployment) -> Markup | None:
     """Render the holders that block others or have held a lock for a long time."""
     if not found:
         return None

@@ -11,12 +11,12 @@ from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from ...._base.formatting import command, journal_options
+from ...._base.formatting import command
 from ...._base.times import utc_time
 from ...._base.workflow_names import call_in, workflows_in
 from ...._coordination.protection.storage import ID_PREFIX
 from ...._workflows.client.dispatcher_listing import queue_of
-from ...control.stuck import AFTER_SECONDS, Cause, OpenWork, Stuck, causes_of, find_open_work
+from ...control.stuck import Cause, OpenWork, Stuck, causes_of
 from ..html.actions import (
     actions,
     cancel_run,
@@ -35,7 +35,7 @@ from .refused import REFUSED
 
 if TYPE_CHECKING:
     from ...._observe.history.census import Census
-    from ...control.source import Service, Source
+    from ...control.deployment import Deployment, Service
     from ...control.store_states import StoreState
     from .refused import RecentRejections
 
@@ -48,22 +48,10 @@ _RESUMED_MAX = timedelta(seconds=10)
 class OpenWorkView:
     """The open coordinations, and which of them are stuck."""
 
-    def __init__(self, source: Source, census: Census) -> None:
+    def __init__(self, source: Deployment, census: Census) -> None:
         """Read the open coordinations from `source`."""
-        # Suggested commands include these options, and this thread has no command line to supply
-        # them.
-        journal_options.set(source.options)
         self.queues = [queue_of(*it) for it in census.loads.items()]
-        found = find_open_work(
-            source.reader,
-            AFTER_SECONDS,
-            census.status["instances_alive"],
-            census.status["processes"],
-            source.services,
-            _OPEN_MAX,
-            queues=self.queues,
-            location=census.status["location"],
-        )
+        found = source.open_work(most=_OPEN_MAX, queues=self.queues)
         found = replace(found, stuck=_without_resumed(found, source))
         self.stuck = found.stuck
         self._groups = found.groups
@@ -223,7 +211,7 @@ def resumed_stores(services: Iterable[Service]) -> dict[str, datetime]:
     }
 
 
-def _without_resumed(found: OpenWork, source: Source) -> list[Stuck]:
+def _without_resumed(found: OpenWork, source: Deployment) -> list[Stuck]:
     """Omit the items that were waiting for a store that has just been resumed."""
     since = datetime.now(timezone.utc) - _RESUMED_MAX
     stores = {name for name, at in resumed_stores(source.services().values()).items() if at > since}

@@ -17,7 +17,7 @@ from ...._base.workflow_names import call_in
 from ...._observe.history.operators import Intervention, intervention_of, interventions_in, unsigned
 from ...._observe.history.records import CoordinationRecord, history_filter
 from ...._runtime.http_server import Response
-from ...control.source import SENT_BY_OPERATOR
+from ...control.deployment import SENT_BY_OPERATOR
 from ..html.frame import Frame, page
 from ..html.markup import link_to_run, table, tag, time_ago
 from .open_work import link_to

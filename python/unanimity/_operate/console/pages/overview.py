@@ -70,6 +70,7 @@ def coordination_table(
         (
             record.created_at,
             *_link_and_state(record, context.alive),
+            "workflow" if record._run else record.coordination_type.value.replace("_", " "),
             ", ".join(record.participating_stores),
             time_ago(record.created_at),
             "-" if record.duration is None else duration(record.duration),
@@ -83,6 +84,7 @@ def coordination_table(
                 one.began_at,
                 link_to(one.id),
                 pill(REFUSED),
+                "-",
                 ", ".join(one.stores),
                 time_ago(one.began_at),
                 duration(one.at - one.began_at),
@@ -91,7 +93,7 @@ def coordination_table(
             for one in refusals
         ]
         rows.sort(key=lambda row: row[0], reverse=True)
-    headers = ("coordination", "state", "stores", "started", "duration", "message")
+    headers = ("coordination", "state", "type", "stores", "started", "duration", "message")
     return table(headers, [row[1:] for row in rows], empty)
 
 
@@ -126,7 +128,7 @@ def overview(context: PageContext, frame: Frame) -> Response:
         and not (one.is_outage and services and one.store not in down)
     ]
     try:
-        holders = blocking_holders(services.values(), context.refused)
+        holders = blocking_holders(context.source.locks(), context.refused) if services else []
     except LockError as error:
         holders = []
         # The failed probe is usually among the alerts by now.
@@ -173,10 +175,17 @@ def overview(context: PageContext, frame: Frame) -> Response:
         else None,
     ]
     problems = [*failed_runs.headline(), *_problems(alarming, locks, context)]
-    title = ": ".join(", ".join(it) for it in (alerts, problems) if it)
+    title = _headline([*alerts], problems)
     # Each part keeps its position, so that a refresh does not disturb an open form.
     content = [tag("div", it, data_id=index, class_="part") for index, it in enumerate(parts)]
     return page(frame, "/", title or failed_runs.headline_without_problems(), content)
+
+
+def _headline(alerts: list[str], problems: list[str]) -> str:
+    if len(alerts) < 2:
+        return ": ".join(", ".join(it) for it in (alerts, problems) if it)
+    *first, last = f"{len(alerts)} alerts are firing", *problems
+    return f"{', '.join(first)}, and {last}" if first else last
 
 
 def _alert(title: str, message: str) -> Markup:
@@ -448,7 +457,7 @@ def chart(finished: Iterable[tuple[datetime, bool]]) -> Markup:
         tag("span", f"{len(ends) - failed} completed", class_="pill good"),
         " ",
         tag("span", f"{failed} failed", class_="pill bad") if failed else None,
-        f" with a peak of {most} per {duration(part)}",
     )
     axis = tag("p", time_ago(first), tag("span", legend), tag("span", "now"), class_="axis")
-    return tag("figure", tag("div", bars, class_="bars", aria_hidden="true"), axis)
+    scale = tag("p", f"{most} per {duration(part)}", class_="scale")
+    return tag("figure", scale, tag("div", bars, class_="bars", aria_hidden="true"), axis)

@@ -18,7 +18,7 @@ from ..html.markup import Markup, sentence, tag, time_ago, url_of
 from ..html.wording import in_words
 
 if TYPE_CHECKING:
-    from ...control.source import Service
+    from ...control.deployment import Service
 
 REFUSED = "refused"
 """The state that lists show for these requests."""

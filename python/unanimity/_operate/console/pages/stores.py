@@ -20,7 +20,7 @@ from ..html.markup import Markup, facts, pill, sentence, table, tag
 
 if TYPE_CHECKING:
     from ...._backends.consensus.raft import RaftConsensusService
-    from ...control.source import Service
+    from ...control.deployment import Service
     from ..router import PageContext
 
 _HEADERS = ("store", "kind", "state", "calls", "failed", "mean", "99% within")
@@ -92,8 +92,7 @@ def _milliseconds(value: float | None) -> str:
 def nodes(context: PageContext, frame: Frame) -> Response:
     """Show the cluster as seen by a service on this machine, and the journal's processes."""
     status = context.status
-    alive = set(status["instances_alive"]) - {context.reader.instance()}
-    rows = [(status["processes"].get(instance, "unknown"), instance) for instance in sorted(alive)]
+    rows = [(name, id) for id, name in sorted(context.source.service_processes().items())]
     processes = table(("process", "instance"), rows, "No service has the journal open.")
     about = [("journal", status["location"]), ("backend", status["engine"])]
     about.append(("schema", str(status["schema"])))

@@ -9,18 +9,19 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from sys import maxsize
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from ..._backends.locks import LockInfo
+from ..._backends.locks.managers import PostgresLockManager
 from ..._backends.locks.native import NativeLockManager
 from ..._backends.locks.services import ServiceRecord, holders_in, note_of_unlisted, parse
 from ..._backends.locks.views import LockTable, WaitGraph
-from ..._config import CoordinationConfig
 from ..._coordination.builders import is_shared, lock_manager_of
-from ..._engine import JournalReader, read_postgres_locks
-from ..._exceptions import JournalError, LockError
-from ..control.client import ServiceClient
-from .reading import Reading
+from ..._engine import read_postgres_locks
+from ..._exceptions import JournalError, LockError, UnanimityError
+
+if TYPE_CHECKING:
+    from .deployment import Deployment, Service
 
 _NO_SERVICE = (
     "waiters and locks outside transactions may be missing, because no service on this machine is "
@@ -29,7 +30,7 @@ _NO_SERVICE = (
 _SILENT = (
     "the locks and waiters of a live process may be missing, because it is not responding here"
 )
-_NO_JOURNAL = "only the configured lock server is shown, because the journal cannot be read"
+NO_JOURNAL = "only the configured lock server is shown, because the journal cannot be read"
 
 
 @dataclass(frozen=True)
@@ -41,76 +42,85 @@ class Locks:
     note: str | None = None
     processes: dict[str, str] = field(default_factory=dict)
 
-    def table(self) -> LockTable:
-        """Return the holders and the waiters."""
-        table = LockTable(self.infos)
+    def table(self, resource_id: str | None = None) -> LockTable:
+        """Return the holders and the waiters, or only those of one resource."""
+        table = LockTable(it for it in self.infos if resource_id in (None, it.resource_id))
         table.note = self.note
         table.processes = self.processes
         return table
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether no waiter can be missing, so that the graph hides no deadlock."""
+        return self.note in (None, NO_JOURNAL)
+
     def graph(self) -> WaitGraph:
-        """Return the wait-for graph, unless it might hide a deadlock."""
-        if self.note not in (None, _NO_JOURNAL):
-            raise LockError(f"the wait-for graph is unknown: {self.note}")
+        """Return the wait-for graph."""
         graph = WaitGraph(self.waits, self.table().wants())
         graph.processes = self.processes
         return graph
 
 
-def read_locks(reading: Reading) -> Locks:
-    """Read the locks from the best available source."""
-    config = reading.deployment.config
-    if is_shared(config):
-        return _with_records(reading, _on_server(config))
-    records = _records(reading)
+def read_locks(deployment: Deployment, server: NativeLockManager | None) -> Locks:
+    """Read the locks from `server`, or else from the best available source."""
+    config = deployment.config
+    if server is None and config is not None and is_shared(config):
+        server = cast(NativeLockManager, lock_manager_of(config))
+    if server is not None:
+        return _on_server(deployment, server)
+    reader, records = deployment.reader, _records(deployment)
     readable = {it.instance for it in records if it.kind == "postgres"}
-    if services := reading.services():
+    if services := deployment.responding():
         found = _merged(map(_of_service, services.values()))
         # Every service of a cluster knows all of its locks.
-        silent = {} if reading.deployment.journal is None else reading.service_processes()
+        silent = {} if deployment.journal is None else deployment.service_processes()
         known = {*readable, *services, *(it.instance for it in records if it.kind == "raft")}
-        return replace(found, note=found.note or _SILENT) if silent.keys() - known else found
-    database = reading.deployment.database
+        if silent.keys() - known:
+            return _merged([found, Locks(reader.locks(), {}, _SILENT)])
+        return found
+    database = deployment.database
     found = Locks([], {}) if database is None else _in_postgres(database)
     # A recorded address is only named, because here it may belong to another server.
     note = note_of_unlisted(it for it in records if not it.is_default)
     if note is not None:
         note += "; pass a configuration that names it"
-    elif reading.service_processes().keys() - readable:
+    elif deployment.service_processes().keys() - readable:
         note = _NO_SERVICE
     if note is not None or not records:
-        found = _merged([found, Locks(reading.reader.locks(), {})])
-    return replace(found, note=note, processes=holders_in(reading.reader, found.infos, records))
+        found = _merged([found, Locks(reader.locks(), {})])
+    return replace(found, note=note, processes=holders_in(reader, found.infos, records))
 
 
-def _records(reading: Reading) -> list[ServiceRecord]:
-    reader = reading.reader
-    return parse(reader.services()) if isinstance(reader, JournalReader) else []
+def _records(deployment: Deployment) -> list[ServiceRecord]:
+    return parse(deployment.reader.services() or ())
 
 
-def _with_records(reading: Reading, found: Locks) -> Locks:
+def _on_server(deployment: Deployment, server: NativeLockManager) -> Locks:
     """Add the holders' processes and the other lock managers, if the journal can be read."""
+    if isinstance(server, PostgresLockManager):
+        # Opening the manager would create its tables.
+        found = _in_postgres(server._dsn)
+    else:
+        found = asyncio.run(_of_manager(server))
     try:
-        records = _records(reading)
-        processes = holders_in(reading.reader, found.infos, records)
+        records = _records(deployment)
+        processes = holders_in(deployment.reader, found.infos, records)
     except JournalError:
-        return replace(found, note=_NO_JOURNAL)
-    kind = reading.deployment.config.lock_manager.backend or "zookeeper"
-    note = note_of_unlisted(it for it in records if it.kind != kind)
+        return replace(found, note=NO_JOURNAL)
+    note = note_of_unlisted(it for it in records if it.kind != server._kind)
     return replace(found, note=note, processes=processes)
 
 
-def _of_service(service: ServiceClient) -> Locks:
-    found = service.waits()
+def _of_service(service: Service) -> Locks:
+    try:
+        found, infos = service.waits(), service.locks()
+    except LockError:
+        raise
+    except UnanimityError as error:
+        # The service has just exited, or its manager cannot list locks.
+        return Locks([], {}, str(error))
     # Earlier releases report only the waits.
-    return Locks(service.locks(), found["waits"], found.get("note"), found.get("processes", {}))
-
-
-def _on_server(config: CoordinationConfig) -> Locks:
-    if config.lock_manager.backend != "postgres":
-        return asyncio.run(_in_zookeeper(config))
-    own = config.lock_manager.postgres.connection_string
-    return _in_postgres(own or config.database.connection_string)
+    return Locks(infos, found["waits"], found.get("note"), found.get("processes", {}))
 
 
 def _in_postgres(dsn: str) -> Locks:
@@ -118,8 +128,8 @@ def _in_postgres(dsn: str) -> Locks:
     return Locks(found["locks"], dict(found["waits"].take(maxsize)))
 
 
-async def _in_zookeeper(config: CoordinationConfig) -> Locks:
-    async with cast(NativeLockManager, lock_manager_of(config)) as manager:
+async def _of_manager(server: NativeLockManager) -> Locks:
+    async with server as manager:
         return Locks(await manager.list_locks(), await manager.wait_for_graph())
 
 
