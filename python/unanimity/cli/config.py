@@ -32,6 +32,8 @@ from .._views.text import text_of
 from .output import print_json
 from .services import CLUSTER, node_folder
 
+_CANNOT_START = "a service cannot start with this configuration alone"
+
 
 def config_verb(arguments: Namespace) -> int:
     """Check a configuration file, or show the effective settings."""
@@ -82,8 +84,11 @@ def _check(arguments: Namespace) -> int:
     return 0
 
 
-def notes_on(config: CoordinationConfig) -> list[str]:
-    """Return notes about a configuration that is valid but may not work as intended."""
+def notes_on(config: CoordinationConfig, *, lacking: str | None = _CANNOT_START) -> list[str]:
+    """Return notes about a configuration that is valid but may not work as intended.
+
+    `lacking` introduces each setting that a service would need. With None, those are left out.
+    """
     notes = []
     if config.database.connection_string is not None and cluster_keeps_journal(config):
         notes.append(
@@ -98,11 +103,11 @@ def notes_on(config: CoordinationConfig) -> list[str]:
         lambda: event_bus_of(config, journal_of(config)),
         lambda: alerting_of(config),
     ]
-    for make in factories:
+    for make in factories if lacking else ():
         try:
             make()
         except ConfigError as error:
-            notes.append(f"a service cannot start with this configuration alone: {error}")
+            notes.append(f"{lacking}: {error}")
     return list(dict.fromkeys(notes))
 
 

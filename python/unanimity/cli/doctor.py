@@ -11,24 +11,23 @@ a finding is bad.
 
 from __future__ import annotations
 
+import re
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import datetime, timezone
-from functools import partial
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import command, count_of
+from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal
 from .._config.node import durability_warnings
 from .._engine import JournalReader
 from .._exceptions import UnanimityError
 from .._observe.health import Problem
-from .._observe.history.records import ALL, CoordinationRecord, history_filter
-from .._operate.control.client import ServiceClient, running_services
-from .._operate.control.health import read_health
-from .._operate.control.stuck import AFTER_SECONDS, causes_of, find_open_work
-from .._views.text import text_table
+from .._observe.history.records import CoordinationRecord, history_filter
+from .._operate.control.stuck import causes_of
+from .._views.text import terminal_columns, text_table
 from .config import notes_on
 from .doctor_address import address_findings
 from .doctor_certificates import certificate_findings
@@ -40,10 +39,15 @@ from .doctor_upgrade import upgrade_findings
 from .findings import Finding, bad, note, ok, warning, worst_first
 from .journal import existing_journal, open_journal
 from .output import report, size
-from .services import CLUSTER, is_in_cluster, reader_in_cluster, services_by_owner, services_of
+from .services import (
+    CLUSTER,
+    deployment_at,
+    is_in_cluster,
+    reader_in_cluster,
+)
 
 if TYPE_CHECKING:
-    from .._operate.control.source import Reader
+    from .._operate.control.deployment import Reader
 
 _HEADERS = ("severity", "check", "what", "what to do")
 _CHECKS = {"node": "quorum", "majority": "quorum"}
@@ -57,16 +61,44 @@ def doctor_verb(arguments: Namespace) -> int:
     """Run all checks and print the findings, most severe first."""
     find = upgrade_findings if arguments.before_upgrade else _findings
     findings = worst_first(list(find(arguments)))
-    rows = [finding.row() for finding in findings]
-    report(arguments, findings, text_table(_HEADERS, rows, characters_max=None))
+    report(arguments, findings, _table(findings))
     return 1 if any(finding.severity == "bad" for finding in findings) else 0
+
+
+def _table(findings: list[Finding]) -> str:
+    """Format the findings. On a terminal, long cells are wrapped, and a remedy has its own line."""
+    if (columns := terminal_columns.get()) is None:
+        return text_table(_HEADERS, [it.row() for it in findings], characters_max=None)
+    left = len("severity  ") + max(len(it.check) for it in findings) + 2
+    rows: list[tuple[str, str, str]] = []
+    for it in findings:
+        texts = (it.what, f"to do: {it.mend}") if it.mend else (it.what,)
+        lines = [line for text in texts for line in _wrapped(text, max(columns - left, 20))]
+        rows += zip_longest((it.severity,), (it.check,), lines, fillvalue="")
+    terminal_columns.set(None)
+    head, _, *body = text_table(_HEADERS[:3], rows, characters_max=None).splitlines()
+    return "\n".join([head, "─" * min(columns, max(map(len, body))), *body])
+
+
+def _wrapped(text: str, width: int) -> list[str]:
+    """Wrap text, but not within a command or a path, which must remain easy to copy."""
+    lines = [""]
+    for word in re.findall(r"(?:`[^`]*`|\S)+", plain(text)):
+        if lines[-1] and len(lines[-1]) + 1 + len(word) > width:
+            lines.append("")
+        lines[-1] = f"{lines[-1]} {word}".lstrip()
+    return lines
 
 
 def _findings(arguments: Namespace) -> Iterator[Finding]:
     config, path = arguments.settings, arguments.journal
     has_cluster = config is not None and config.consensus.cluster_nodes
+    lacking: str | None = "a service must get this from its own environment or code"
     # The services are probed first, so that the open work is judged by the same state.
-    problems = read_health(config, _running_services(path))
+    with closing(deployment_at(path, None, config)) as deployment:
+        problems = deployment.problems()
+        with suppress(UnanimityError, OSError):
+            lacking = None if deployment.services() else lacking
     if is_in_cluster(path):
         # A cluster journal has no file to check.
         found = list(_cluster_journal_findings(arguments, path))
@@ -79,20 +111,8 @@ def _findings(arguments: Namespace) -> Iterator[Finding]:
     if config is not None:
         yield from zookeeper_findings(config, problems)
         yield from (warning("durability", *found) for found in durability_warnings(config))
-        yield from (note("configuration", text) for text in notes_on(config))
+        yield from (note("configuration", text) for text in notes_on(config, lacking=lacking))
     yield from certificate_findings()
-
-
-def _running_services(path: str) -> list[ServiceClient]:
-    """Find the journal's services on this machine. Other checks report why there are none."""
-    with suppress(UnanimityError, OSError):
-        if is_in_cluster(path):
-            return services_of(reader_in_cluster(path), path)
-        if not is_postgres_journal(path):
-            return running_services(path)
-        with closing(JournalReader.read_only(path)) as reader:
-            return services_of(reader, path)
-    return []
 
 
 def _health_findings(problems: list[Problem], failed_checks: set[str]) -> Iterator[Finding]:
@@ -179,9 +199,8 @@ def _clock_findings(reader: JournalReader) -> Iterator[Finding]:
 def _open_work_findings(
     reader: Reader, arguments: Namespace, status: dict[str, Any]
 ) -> Iterator[Finding]:
-    services = partial(services_by_owner, reader, arguments.journal)
-    alive, processes = status["instances_alive"], status["processes"]
-    work = find_open_work(reader, AFTER_SECONDS, alive, processes, services, ALL)
+    deployment = deployment_at(arguments.journal, reader).fresh(status)
+    work = deployment.open_work()
     groups = work.groups
     causes = causes_of(groups)
     for cause, group in zip(causes, groups, strict=True):
@@ -196,7 +215,7 @@ def _open_work_findings(
             yield warning(f"store {state.store}", what, state.next_step)
     if not work.stuck:
         running = count_of(len(work.open), "coordination")
-        owners = count_of(len(work.alive), "process", "processes")
+        owners = count_of(len(deployment.service_processes()), "process", "processes")
         yield ok("open work", f"{running} in progress in {owners}")
 
 

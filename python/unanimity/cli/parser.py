@@ -11,6 +11,7 @@ import argparse
 from collections.abc import Callable
 from typing import TypeAlias
 
+from .command_groups import GroupedHelp
 from .values import address, age, count, interval, port, reason, seconds
 
 Verbs: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -37,10 +38,11 @@ def build_parser() -> argparse.ArgumentParser:
             "Inspect, repair and try out atomic transactions across stores, and durable workflows."
         ),
         epilog=(
-            "examples:\n  unanimity demo\n  unanimity status --journal unanimity.db\n\nexit "
-            "codes: 0 success, 1 problem found or item missing, 2 usage error, 130 interrupted"
+            "examples:\n  unanimity demo\n  unanimity status --journal unanimity.db\n"
+            "  unanimity COMMAND --help\n\nexit codes: 0 success, 1 problem found or item "
+            "missing, 2 usage error, 130 interrupted"
         ),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=GroupedHelp,
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="print the version and exit")
     verbs = parser.add_subparsers(dest="verb", metavar="COMMAND", required=True)

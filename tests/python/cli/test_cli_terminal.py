@@ -252,3 +252,15 @@ def test_gc_shows_its_progress_on_a_terminal_and_nothing_of_it_in_a_pipe(
     assert code == 0 and "removing" in text and "█" in text
     piped = run("gc", "--older-than", "0", "--journal", journal, "--dry-run")
     assert (piped.returncode, piped.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("columns", [80, 120])
+def test_doctor_fits_the_terminal_and_loses_no_word(journal: str, columns: int) -> None:
+    arguments = "doctor", "--journal", journal
+    with terminal(*arguments, columns=columns, NO_COLOR="1") as shown:
+        _, text = shown.read_all()
+    # A command or a path is never split.
+    too_long = [it for it in text.splitlines() if len(it) > columns]
+    assert all("`" in it or journal in it for it in too_long), text
+    for finding in json.loads(run(*arguments, "--json").stdout):
+        assert finding["mend"] in " ".join(text.split())

@@ -86,6 +86,13 @@ def test_the_verbs_of_the_contract_are_there() -> None:
     assert set(CONTRACT) <= {verb.name for verb in verbs()}
 
 
+def test_the_help_lists_every_verb_once(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    listed = re.findall(r"^  ([a-z][a-z-]+)(?:  |$)", capsys.readouterr().out, re.M)
+    assert listed[0] == "status" and sorted(listed) == sorted(it.name for it in verbs())
+
+
 def test_every_verb_is_called_by_some_test_of_this_file() -> None:
     # These have separate tests: test_control, test_console, test_backup, test_audit,
     # test_workflows_processes, test_adopt, test_move, test_every_journal, test_cli_worker,
