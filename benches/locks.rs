@@ -33,6 +33,7 @@ fn lock_request(requester: &str, on: &str, mode: LockMode) -> LockRequest {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 
@@ -101,6 +102,7 @@ fn table_request(request: &LockRequest) -> AcquireRequest<'_> {
         lease: request.lease,
         working_since: request.working_since.unwrap_or(Timestamp(0)),
         is_protected: request.is_protected,
+        owner: None,
     }
 }
 

@@ -36,6 +36,7 @@ pub(crate) fn pair(count: u64) -> Ready {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     };
     let asks: Vec<LockRequest> = (0..count).map(call).collect();
     Box::new(move || {
@@ -75,6 +76,7 @@ impl NearlyClosed {
             lease: None,
             working_since: NOW,
             is_protected: false,
+            owner: None,
         };
         let mut effects = Vec::new();
         let wait = WaitId((2 * requester + resource) as u64);

@@ -284,6 +284,7 @@ fn a_hop_whose_locks_are_taken_waits_and_nothing_is_compensated() {
         is_protected: true,
         coordination: None,
         journal: None,
+        owner: None,
     };
     let held = fixture.locks.try_acquire(&call).unwrap();
     let mut operations = three(&[]);

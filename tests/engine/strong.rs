@@ -184,6 +184,7 @@ impl Fixture {
             is_protected: false,
             coordination: None,
             journal: None,
+            owner: None,
         };
         self.locks.acquire(call, Reply::new(move |answer| drop(sender.send(answer))));
         PendingGrant(answers)
@@ -422,6 +423,7 @@ fn recovery_acquires_the_locks_before_it_delivers_and_before_new_coordinations()
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     };
     locks.try_acquire(&held).unwrap();
     let fixture = Fixture::after(&["old"], locks);

@@ -63,9 +63,7 @@ mod _engine {
     #[pymodule_export]
     use crate::events::{EventBus, EventSubscription, Relay};
     #[pymodule_export]
-    use crate::locks::{
-        LockManager, LockWait, guard_of, is_awaited_by_next_holder, resource_of_key,
-    };
+    use crate::locks::{LockManager, LockWait, guard_of, is_awaited_by_next_holder};
     #[pymodule_export]
     use crate::observe::alert_inputs::certificate_expiries;
     #[pymodule_export]
@@ -115,6 +113,8 @@ mod _engine {
     use crate::threading::runtime::{leave_all_to_parent, shutdown};
     #[pymodule_export]
     use crate::threading::step_threads::StepThreads;
+    #[pymodule_export]
+    use crate::values::operations::{field_treatments, key_text, resource_of_key, resources_of};
     #[pymodule_export]
     use crate::values::plan::run_plan;
     #[pymodule_export]

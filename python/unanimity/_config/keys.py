@@ -163,7 +163,8 @@ TABLE = (
     Key(
         "lock_manager.deadlock_detection.max_wait_time_seconds",
         _SECONDS,
-        "The maximum time that any lock request may wait.",
+        "The maximum time that any lock request may wait. With the journal's own locks, the "
+        "default limits only coordinations.",
         300,
     ),
     Key(

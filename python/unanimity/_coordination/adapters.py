@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.owners import OwnedName
 from .._backends.locks.releasing import acquire_after_retries
 from .._base.log import logger
 from .._exceptions import ConfigError
@@ -130,7 +131,16 @@ def lock_manager_for_engine(manager: object) -> object:
     methods = {name: getattr(manager, name) for name in _LOCK_METHODS}
     if iscoroutinefunction(methods["acquire_lock"]):
         methods["acquire_lock"] = partial(acquire_after_retries, cast("Any", manager))
+        if isinstance(manager, base):
+            methods["acquire_lock"] = partial(_acquire_for_engine, manager)
     return SimpleNamespace(**methods)
+
+
+async def _acquire_for_engine(
+    manager: NativeLockManager, resource_id: str, mode: Any, requester_id: str, seconds: int
+) -> Any:
+    """Call a subclass's override. Each call has a new task, but all are one coordination's."""
+    return await acquire_after_retries(manager, resource_id, mode, OwnedName(requester_id), seconds)
 
 
 def consensus_for_engine(service: object) -> object | None:

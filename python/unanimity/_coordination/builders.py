@@ -134,6 +134,12 @@ def _postgres_locks(config: CoordinationConfig, bounds: dict[str, Any]) -> Nativ
     )
 
 
+def explicit(config: CoordinationConfig, key: str) -> Any:
+    """Return the value of a setting, or None if it has its default."""
+    setting = config.setting(key)
+    return None if setting.where == "default" else setting.value
+
+
 def postgres_lock_options(config: CoordinationConfig) -> dict[str, Any]:
     """Return the explicit settings for the default lock manager of a PostgreSQL journal.
 

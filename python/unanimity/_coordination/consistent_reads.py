@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
 
 from .. import _engine
 from .._backends.locks.held import HeldLocks, acquire_locks
-from .._base.arguments import checked_seconds, checked_text
+from .._base.arguments import checked_seconds
 from .._base.formatting import normalized_level
 from .._exceptions import InvalidRequest, LockError, LockTimeout, StoreError
-from .._stores.names import name_in
+from .._stores.names import checked_key, name_in
 from .._stores.sql.row_reads import pinned
 from .._types import LockType
 from .snapshots import Snapshots
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _Answer = TypeVar("_Answer")
 
-Keys: TypeAlias = Mapping[Any, Collection[str] | None]
+Keys: TypeAlias = Mapping[Any, Iterable[Any] | None]
 """The keys that are read from each store. None stands for the entire store."""
 
 # The transaction id (if known), the store, and whether the transaction has finished.
@@ -183,6 +183,11 @@ class Reading:
         stores = self._service.stores
         if keys is None:
             return [(name, None) for name in stores]
+        if not hasattr(keys, "items"):
+            raise InvalidRequest(
+                'keys must map each store to a list of its keys, as in keys={"stock": '
+                f'["lamp"]}}, got {type(keys).__name__}'
+            )
         return [(name_in(stores, store), _checked(of_store)) for store, of_store in keys.items()]
 
     async def _lock(self, named: Named) -> None:
@@ -238,15 +243,15 @@ class Reading:
             self._locks = None
 
 
-def _checked(keys: Iterable[str] | None) -> list[str] | None:
+def _checked(keys: Iterable[Any] | None) -> list[str] | None:
     if keys is None:
         return None
-    if isinstance(keys, (str, bytes)):
+    if isinstance(keys, (str, bytes)) or not isinstance(keys, Iterable):
         raise InvalidRequest(
             "each value in the keys argument must be a list of keys, or None for all keys, got "
             f"{keys!r}"
         )
-    return [checked_text(key, "a key", None) for key in keys]
+    return [checked_key(key, "a key") for key in keys]
 
 
 class ServiceReads:
@@ -334,6 +339,8 @@ async def read_whole(
 ) -> Any:
     """Call `read` until its result is consistent. `keys` may be a function of the result."""
     reading = Reading(service, timeout_seconds, exclusive=exclusive, policy=policy)
+    # An iterator of keys can be read only once.
+    fixed = [] if callable(keys) else reading.named(keys)
     try:
         while True:
             await reading.begin()
@@ -351,10 +358,10 @@ async def read_whole(
                     continue
                 # A partial commit may have caused the error. Only the package's own reads derive
                 # their keys from the result, and those raise only if a store fails.
-                if callable(keys) or await reading.is_whole(keys):
+                if callable(keys) or await reading.is_whole_named(fixed):
                     raise
                 continue
-            named = keys(answer) if callable(keys) else reading.named(keys)
+            named = keys(answer) if callable(keys) else fixed
             if await reading.is_whole_named(named):
                 return answer
     finally:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from .._backends.locks.block_locks import LentLock
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.owners import OwnedName
 from .._backends.locks.services import (
     OWNERS_MAX,
     ServiceRecord,
@@ -118,8 +119,8 @@ async def _show(service: ServiceCore, holder: str, waiter: str, is_submitted: bo
         status = await service._status_of(waiter) if is_submitted else None
         if status is None or status.final_state is TransactionState.INITIATED:
             async with (
-                manager.lock(name, LockType.EXCLUSIVE, waiter, None),
-                manager.lock(name, LockType.EXCLUSIVE, holder, None),
+                manager.lock(name, LockType.EXCLUSIVE, OwnedName(waiter), None),
+                manager.lock(name, LockType.EXCLUSIVE, OwnedName(holder), None),
             ):
                 pass
 

@@ -421,6 +421,11 @@ class Saga(Drawn):
                     f"step '{name}' depends on {step!r}, which belongs to another saga",
                     coordination_id=self.coordination_id,
                 )
+            if not isinstance(step, (SagaStep, str)):
+                raise InvalidRequest(
+                    f"step '{name}': after must contain steps or their ids, got {step!r}",
+                    coordination_id=self.coordination_id,
+                )
             ids.append(step.operation_id if isinstance(step, SagaStep) else step)
         return ids
 

@@ -14,6 +14,7 @@ from typing import Any
 from .. import _engine
 from .._base.step_order import Operation
 from .._exceptions import InvalidRequest
+from .._stores import types_in
 from .._stores.operations import types_of
 from .._stores.step_functions import mistake_in_arguments
 
@@ -111,7 +112,7 @@ def _uncompensable(
             continue
         if operation["store"] != name:
             store = stores.get(name := operation["store"])
-            compensable = getattr(store, "compensable_operations", ())
+            compensable = types_in(store, "compensable_operations") or ()
         if "compensation" in operation:
             reason = _why_unusable(operation["compensation"], store)
         elif store is None or operation["type"] in compensable:

@@ -63,8 +63,8 @@ from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
+from .._stores.field_check import FieldCheck
 from .._stores.leases import take_leases
-from .._stores.operations import FieldCheck
 from .._stores.projection_check import PositionChecks
 from .._stores.vectors import vector_stores
 from .._types import (
@@ -91,6 +91,7 @@ from .builders import (
     alerting_of,
     consensus_of,
     event_bus_of,
+    explicit,
     journal_of,
     lock_manager_of,
     postgres_lock_options,
@@ -543,10 +544,13 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def _choose_locks(self) -> None:
         if self._has_locks():
             return
+        # The default of this setting would end the waits that have no timeout.
+        key = "lock_manager.deadlock_detection.max_wait_time_seconds"
+        bound = explicit(self._service_config, key)
         if self._service_config.lock_manager.backend == "local":
-            chosen: NativeLockManager = LocalLockManager()
+            chosen: NativeLockManager = LocalLockManager(max_wait_time_seconds=bound)
         else:
-            chosen = await usable(self._locks_of_journal())
+            chosen = await usable(self._locks_of_journal(bound))
         # Another caller may have chosen one in the meantime.
         if self._has_locks():
             await chosen.close()

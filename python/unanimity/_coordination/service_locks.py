@@ -21,6 +21,7 @@ from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.owners import OwnedName, owned_name
 from .._backends.locks.releasing import acquire_after_retries, release_or_retry
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
@@ -125,7 +126,7 @@ class ServiceLock:
                 await guard.await_first_attempts(self._timeout)
         self._names = (name, mode, self._requester.next_id())
         if isinstance(manager, NativeLockManager):
-            self._holding = manager.lock(*self._names, self._timeout)
+            self._holding = manager.lock(name, mode, OwnedName(self._names[2]), self._timeout)
         else:
             self._holding = _CustomManagerLock(manager, self._names, self._timeout, self.covers)
         began = monotonic()
@@ -284,11 +285,12 @@ class KeyLocks:
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
         manager, id = self._manager, self._requester_id
         if isinstance(manager, NativeLockManager):
+            name = owned_name(id, (await self._service._ready()).lock_owner())
             with showing_wait(self._service, id):
                 granted = await (
-                    manager._acquire_many(wishes, id, timeout, may_extend=timeout is KEY_TIMEOUT)
+                    manager._acquire_many(wishes, name, timeout, may_extend=timeout is KEY_TIMEOUT)
                     if manager._is_own("acquire_many")
-                    else manager.acquire_many(wishes, id, timeout)
+                    else manager.acquire_many(wishes, name, timeout)
                 )
             await self._keep(granted)
             note_hold(Hold(self, self._service, asyncio.current_task(), id))

@@ -74,6 +74,7 @@ class WaitingThread:
         self._unfinished: deque[Future[Any]] = deque()
         self.is_over = False
         self.ident = threading.get_ident()
+        self.thread = threading.current_thread()
 
     def serve(self) -> None:
         """Run queued calls until `end`. An interrupt fails the current call and is re-raised."""

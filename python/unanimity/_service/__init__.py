@@ -39,7 +39,7 @@ from .._runtime.blocking import ServiceLoop, async_of
 from .._runtime.bridge import in_thread
 from .._runtime.overrides import warn_of_unused
 from .._stores import IStorageStore
-from .._stores.operations import FieldCheck
+from .._stores.field_check import FieldCheck
 from .._stores.part import Part
 from .._stores.vectors import vector_stores
 from .._types import (

@@ -10,7 +10,9 @@ from __future__ import annotations
 import inspect
 from abc import ABC
 from collections.abc import Callable, Collection
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -570,8 +572,8 @@ class PythonStore:
             name,
             methods,
             steps.cancel,
-            compensable=_types_in(store, "compensable_operations") or set(),
-            compensation_types=_types_in(store, "compensation_types"),
+            compensable=types_in(store, "compensable_operations") or set(),
+            compensation_types=types_in(store, "compensation_types"),
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
             numbers_operations=getattr(store, "_numbers_operations", False) is True,
             needs_type=needs_type(store),
@@ -588,11 +590,15 @@ def needs_type(store: object) -> bool:
     return getattr(store, "_needs_type", False) is True
 
 
-def _types_in(store: object, attribute: str) -> set[str] | None:
+def types_in(store: object, attribute: str) -> set[str] | None:
     """Return the operation types listed in an attribute, or None if it is not set."""
     named = getattr(store, attribute, None)
     # Ignore any other value. A mock, for example, has every attribute.
-    return set(map(str, named)) if isinstance(named, (list, tuple, set, frozenset)) else None
+    if isinstance(named, str):
+        return {named} if named else None
+    if not isinstance(named, (list, tuple, AbstractSet, dict)):
+        return None
+    return {str(it.value if isinstance(it, Enum) else it) for it in named}
 
 
 def own_method(store: object, name: str) -> Callable[..., Any] | None:

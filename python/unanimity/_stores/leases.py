@@ -15,7 +15,7 @@ from .._base.forks import live_members
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from .operations import FieldCheck
+    from .field_check import FieldCheck
 
 
 class StoreUser(Protocol):

@@ -10,7 +10,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from .._base.arguments import checked_text
 from .._base.module_names import keep_module_name
+from .._engine import key_text
 from .._exceptions import InvalidRequest
 from .._runtime.blocking import async_of
 from .leases import live_services
@@ -96,3 +98,12 @@ def _listed(names: Mapping[str, Any] | list[str]) -> str:
 
 
 keep_module_name(__name__)
+
+
+def checked_key(key: object, name: str) -> str:
+    """Return the text under which the engine locks and lists a key of an operation."""
+    if type(key) is str:
+        return checked_text(key, name, None)
+    if (text := key_text(key)) is None:
+        raise TypeError(f"{name} must be a str, or another value that names a key, got {key!r}")
+    return text

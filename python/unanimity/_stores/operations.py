@@ -9,17 +9,15 @@ reported.
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from difflib import get_close_matches
 from functools import cache
 from inspect import iscoroutinefunction
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
-from .._base.log import calling_frame
 from .._engine import copy_within
-from .._types import CoordinationRequest, CoordinationType
+from .._exceptions import InvalidRequest
+from .._types import CoordinationRequest
 from .._values.capture import copy_object
 from .._values.limits import BYTES_MAX
 from .._values.operation_id import OperationId
@@ -29,7 +27,6 @@ __all__ = [
     "COMMON_FIELDS",
     "AddOperation",
     "ChromaOperations",
-    "FieldCheck",
     "FileOperations",
     "GraphOperations",
     "KeyValueOperations",
@@ -66,8 +63,6 @@ AddOperation = Callable[[str, dict[str, Any]], str]
 
 _Offered = TypeVar("_Offered", covariant=True)
 _type_of, _are_scalars = type, SCALARS.issuperset
-_EVENT_SOURCING_TYPES = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
-_CHOREOGRAPHY_TYPES = (CoordinationType.SAGA_CHOREOGRAPHY, CoordinationType.SAGA_CHOREOGRAPHY.value)
 
 
 # Which stores have a method, for the error when it is called on the wrong kind of store.
@@ -157,7 +152,7 @@ class SqlOperations(Operations):
         *,
         expect_rows: int | None = None,
         many: bool = False,
-        key: str | None = None,
+        key: object = None,
         access: Literal["read", "write"] | None = None,
         operation_id: str | None = None,
     ) -> str:
@@ -189,7 +184,7 @@ class SqlOperations(Operations):
         rows: Iterable[Sequence[Any]],
         *,
         expect_rows: int | None = None,
-        key: str | None = None,
+        key: object = None,
         operation_id: str | None = None,
     ) -> str:
         """Add a statement that runs once for each row, like `execute` with `many=True`."""
@@ -366,7 +361,7 @@ class GraphOperations(Operations):
         statement: str,
         parameters: Mapping[str, Any] | None = None,
         *,
-        key: str | None = None,
+        key: object = None,
         operation_id: str | None = None,
     ) -> str:
         """Add a Cypher statement. Transactions with the same `key` are mutually exclusive."""
@@ -379,7 +374,7 @@ class GraphOperations(Operations):
         parameters: Mapping[str, Any] | None = None,
         *,
         exists: bool | None = None,
-        key: str | None = None,
+        key: object = None,
         operation_id: str | None = None,
     ) -> str:
         """Abort the transaction unless the statement finds a row (no row, if `exists=False`)."""
@@ -403,6 +398,12 @@ def add_to(
     operations, stores = request.operations, request.participating_stores
     operation_id = fields.get("operation_id") or f"{request.coordination_id}:{len(operations)}"
     operation = {"store": store, "type": type, **fields}
+    if "store" in fields and fields["store"] != store:
+        raise InvalidRequest(
+            f"the operation {type!r} is for the store '{store}', but its field 'store' is "
+            f"{fields['store']!r}; that field is reserved, so remove or rename it",
+            coordination_id=request.coordination_id,
+        )
     is_immutable = _are_scalars(map(_type_of, fields.values()))
     operations.append(operation if is_immutable else copy_within(operation, copy_object, BYTES_MAX))
     if store not in stores:
@@ -417,7 +418,7 @@ def operations_of(store: Any, add: AddOperation) -> Any:
     return None if offer is None or iscoroutinefunction(offer) else offer(add)
 
 
-def _fields_of(store: Any) -> frozenset[str] | None:
+def fields_of(store: Any) -> frozenset[str] | None:
     """Return the fields that a store reads, or None if it accepts any."""
     offered = operations_of(store, lambda type, fields: "")
     fields = offered.fields if isinstance(offered, Operations) else None
@@ -450,69 +451,3 @@ def _names_of(owner: object) -> frozenset[str]:
 
 
 _names_of_built_in: Callable[[type], frozenset[str]] = cache(_names_of)
-
-
-class FieldCheck:
-    """Warns once about each operation field that its store ignores, such as `expect_row`."""
-
-    def __init__(self, stores: Mapping[str, Any]) -> None:
-        """Collect the fields of the stores, which are keyed by the names that operations use."""
-        known = {name: _fields_of(store) for name, store in stores.items()}
-        self._known = {name: fields for name, fields in known.items() if fields is not None}
-        self._types = {name: types_of(stores[name]) for name in self._known}
-        self._reported: set[tuple[str, Any, str]] = set()
-
-    @staticmethod
-    def _ignored(operation: dict[str, Any], known: frozenset[str]) -> list[str]:
-        """Return the fields that the store does not read for this type of operation."""
-        ignored = [name for name in operation if name not in known]
-        if "exists" in operation and operation.get("type") in ("put", "delete"):
-            ignored.append("exists")
-        return ignored
-
-    def check(self, request: CoordinationRequest, *, only_last: bool = False) -> None:
-        """Check the operations of a request, which has not been validated yet."""
-        operations = request.operations
-        # An event is not addressed to a single store, and has different fields.
-        if request.coordination_type in _EVENT_SOURCING_TYPES or not isinstance(
-            operations, (list, tuple)
-        ):
-            return
-        for operation in operations[-1:] if only_last else operations:
-            store = operation.get("store") if isinstance(operation, dict) else None
-            known = self._known.get(store) if isinstance(store, str) else None
-            if known is None:
-                continue
-            if not known.issuperset(operation) or "exists" in operation:
-                is_routed = request.coordination_type in _CHOREOGRAPHY_TYPES
-                self._warn(operation, known | {"on", "emits"} if is_routed else known)
-            undoing = operation.get("compensation")
-            if isinstance(undoing, dict) and not known.issuperset(undoing):
-                self._warn({**undoing, "store": store}, known)
-
-    def _warn(self, operation: dict[str, Any], known: frozenset[str]) -> None:
-        store = operation["store"]
-        types = self._types[store]
-        if types is not None and operation.get("type") not in types:
-            # The store will reject the operation, and list the types that it supports.
-            return
-        for name in self._ignored(operation, known):
-            reported = (store, operation.get("type"), name)
-            if reported in self._reported:
-                continue
-            self._reported.add(reported)
-            meant = get_close_matches(str(name), known, 1, 0.8)
-            if name in known:
-                advice = (
-                    "use this field in a separate 'check' operation, which can abort the "
-                    "transaction"
-                )
-            elif meant:
-                advice = f"did you mean {meant[0]!r}?"
-            else:
-                advice = f"the supported fields are {', '.join(sorted(known - COMMON_FIELDS))}"
-            warnings.warn(
-                f"the store '{store}' ignores the field {name!r} in the operation "
-                f"{operation.get('type')!r}; {advice}",
-                stacklevel=calling_frame()[1],
-            )

@@ -9,7 +9,7 @@ use crate::model::ids::StoreName;
 use crate::model::operation::Operation;
 use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts};
 use crate::protocol::choreography::Route;
-use crate::protocol::{eventual, saga};
+use crate::protocol::{eventual, fields, saga};
 
 use super::plan::{Refusal, invalid};
 use crate::engine::Coordinator;
@@ -44,6 +44,7 @@ pub struct StorePart {
 /// Rejects a request that every service would reject. No store is consulted.
 pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
     let request = CoordinationRequest::check(parts).map_err(invalid)?;
+    fields::check_new(&request, |_| false).map_err(invalid)?;
     let is_known_to_store = |_: &Operation| true;
     match request.kind {
         CoordinationType::EventualConsistency => {
@@ -69,6 +70,7 @@ impl Coordinator {
 
 impl Core {
     fn explain(&self, request: &Arc<CoordinationRequest>) -> Result<Explanation, Refusal> {
+        fields::check_new(request, |store| self.ports.store(store).is_some()).map_err(invalid)?;
         drop(self.machine_for(request, 1)?);
         let choice = self.last_resource_of(request)?;
         let is_two_phase = request.kind == CoordinationType::TwoPhaseCommit;

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use crate::journal::{JournalError, StoredCoordination};
-use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Reason;
@@ -17,7 +16,7 @@ use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
-use crate::protocol::lock_block::{ORIGIN_KEY, Origin};
+use crate::protocol::lock_block::Origin;
 use crate::protocol::workflow::running_outcome;
 
 use crate::engine::Waiter;
@@ -44,8 +43,13 @@ pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, 
     }));
 }
 
-fn conflict_message(id: &CoordinationId, first: TransactionState) -> String {
-    let end = match first {
+fn conflict_message(
+    request: &CoordinationRequest,
+    first: &CoordinationRequest,
+    state: TransactionState,
+) -> String {
+    let (id, field) = (&request.id, first.differing_field(request).unwrap_or_default());
+    let end = match state {
         TransactionState::Committed | TransactionState::Committing => "which has committed",
         TransactionState::Aborted => "which was aborted",
         _ => "which has not finished yet",
@@ -53,7 +57,7 @@ fn conflict_message(id: &CoordinationId, first: TransactionState) -> String {
     format!(
         "coordination_id '{id}' was already used for a different request, {end}; repeat that \
          request exactly, or call wait_for() for its result, and use a new id only for \
-         different work"
+         different work. The two differ in {field}"
     )
 }
 
@@ -69,7 +73,7 @@ pub(crate) fn respond_from_journal(
     let (followers, others): (Vec<_>, Vec<_>) =
         followers.into_iter().partition(|follower| is_same || follower.until.is_none());
     for Follower { waiter, .. } in others {
-        let message = conflict_message(&request.id, stored.state);
+        let message = conflict_message(request, &stored.request, stored.state);
         refuse(request, waiter, "request.conflict", message);
     }
     let Some(outcome) = &stored.outcome else {
@@ -110,9 +114,10 @@ impl Core {
         waiter: Waiter,
         is_nested: bool,
     ) {
-        let origin = match request.metadata.get(ORIGIN_KEY) {
-            Some(_) => Origin::take(Arc::make_mut(&mut request)),
-            None => Origin::default(),
+        let origin = if Origin::is_in(&request) {
+            Origin::take(Arc::make_mut(&mut request))
+        } else {
+            Origin::default()
         };
         let bytes_max = self.ports.journal.request_bytes_max();
         if request.json_size_over(bytes_max).is_some() {
@@ -154,7 +159,7 @@ impl Core {
 }
 
 impl EngineState {
-    pub(crate) fn submit(&mut self, core: &Core, mut submission: Submission) {
+    pub(crate) fn submit(&mut self, core: &Core, submission: Submission) {
         // The steps that are being drained may still use the service.
         if self.is_closing && !submission.is_nested {
             return submission.waiter.send(Err(EngineError::Closed));
@@ -165,6 +170,7 @@ impl EngineState {
                 return self.join(core, key, submission);
             }
         }
+        let Some(mut submission) = core.check_fields(submission) else { return };
         // Which manager a service has makes no difference to a request that relies on no lock.
         if let Some(message) = core.services.objection_to(&submission.request)
             && !(submission.origin.locks.is_empty()
@@ -279,7 +285,11 @@ impl EngineState {
         let request = Arc::clone(&submission.request);
         match entry.standing {
             Standing::Recorded => {
-                let message = conflict_message(&request.id, entry.confirmed_outcome().state);
+                let message = conflict_message(
+                    &request,
+                    entry.machine.request(),
+                    entry.confirmed_outcome().state,
+                );
                 refuse(&request, submission.waiter, "request.conflict", message);
             }
             Standing::Beginning if entry.postponed.len() >= core.ports.options.queued_max => {

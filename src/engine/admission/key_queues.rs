@@ -155,7 +155,7 @@ impl KeyOrder {
 
     /// Whether one of a new request's operations would be queued behind another.
     pub(crate) fn would_queue(&self, request: &CoordinationRequest) -> bool {
-        let mut keys = request.operations.iter().map(OrderingKey::of);
+        let mut keys = request.operations.iter().flat_map(OrderingKey::of);
         keys.any(|key| self.queues.is_taken(&key) || self.keyless.is_taken(&key))
     }
 

@@ -1,6 +1,7 @@
 //! What happens to a request before its begin record: validation, planning, permits and order.
 
 pub mod explain;
+mod fields;
 pub(super) mod intake;
 pub(super) mod key_queues;
 pub(super) mod key_reads;

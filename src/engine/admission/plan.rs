@@ -208,9 +208,11 @@ impl Core {
                 return Err(Refusal { code: "request.unknown_store", message });
             };
             if let Some(method) = found.missing_for(request.kind) {
+                let is_unused = request.operations_of(store).next().is_none();
+                let advice = if is_unused { "remove it from participating_stores, " } else { "" };
                 let message = format!(
-                    "store '{store}' has no method {method}(), which {} requires; implement it, or \
-                     use another coordination type",
+                    "store '{store}' has no method {method}(), which {} requires; {advice}\
+                     implement it, or use another coordination type",
                     request.kind.as_str()
                 );
                 return Err(Refusal { code: "request.missing_method", message });

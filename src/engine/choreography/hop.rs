@@ -71,6 +71,10 @@ impl Core {
             Ok(hop) => hop,
             Err(message) => return reply.send(failed(message)),
         };
+        if slip.skips(operation) {
+            let next = slip.clone().back();
+            return self.forward(Hop { slip, route, operation, reply }, next, None);
+        }
         let can_compensate = |operation: &Operation| self.can_compensate(operation);
         let request = match hop_request(&slip, operation, can_compensate) {
             Ok(request) => Arc::new(request),

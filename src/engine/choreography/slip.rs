@@ -10,6 +10,7 @@ use crate::events::BusEvent;
 use crate::journal::StoredCoordination;
 use crate::model::decode::Decode;
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::operation::Operation;
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepState, StepSummary, Work};
@@ -220,6 +221,11 @@ impl RoutingSlip {
         self.back()
     }
 
+    /// Whether the slip is on its way back, and this operation has nothing to undo.
+    pub(super) fn skips(&self, operation: usize) -> bool {
+        self.work == Work::Compensate && self.request.operations[operation].needs_no_undo()
+    }
+
     /// Moves to the previous operation, once this one is compensated or needs no compensation.
     pub(super) fn back(mut self) -> Next {
         match self.position.checked_sub(1) {
@@ -236,16 +242,17 @@ impl RoutingSlip {
             let message = format!("operation '{}' failed: {}", failure.operation, failure.message);
             Reason::new("transaction.aborted.step", message)
         });
-        let steps = self.request.operations.iter().map(|operation| self.summary(&operation.id));
+        let steps = self.request.operations.iter().map(|operation| self.summary(operation));
         RouteEnd { undone, steps: steps.collect() }
     }
 
-    fn summary(&self, operation: &str) -> StepSummary {
+    fn summary(&self, step: &Operation) -> StepSummary {
+        let operation = step.id.as_str();
         let result = self.results.iter().find(|(id, _)| id == operation).map(|(_, value)| value);
         let failure = self.failure.as_ref().filter(|failure| failure.operation == operation);
         let state = match (result, &self.failure) {
-            (Some(_), None) => StepState::Completed,
-            (Some(_), Some(_)) => StepState::Compensated,
+            (Some(_), Some(_)) if !step.needs_no_undo() => StepState::Compensated,
+            (Some(_), _) => StepState::Completed,
             (None, _) if failure.is_some() => StepState::Failed,
             (None, _) => StepState::Pending,
         };

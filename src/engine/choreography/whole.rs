@@ -112,17 +112,17 @@ impl Hops {
         loop {
             let Ok(index) = slip.operation(route) else { return Next::Hop(slip) };
             let hop = self.get(&slip.request.id, index, slip.work);
-            let Some((hop, outcome)) = hop.and_then(|it| Some((it, it.outcome.as_ref()?))) else {
-                return Next::Hop(slip);
-            };
+            let finished = hop.and_then(|it| Some((it, it.outcome.as_ref()?.state)));
             let operation = slip.request.operations[index].id.clone();
-            let next = match (slip.work, outcome.state) {
+            let next = match (slip.work, finished) {
+                _ if slip.skips(index) => slip.back(),
+                (_, None) => return Next::Hop(slip),
                 (Work::Compensate, _) => slip.back(),
-                (Work::Execute, TransactionState::Committed) => {
+                (Work::Execute, Some((hop, TransactionState::Committed))) => {
                     let result = hop.steps.first().and_then(|step| step.result.clone());
                     slip.done(route, &operation, result.unwrap_or_default())
                 }
-                (Work::Execute, _) => slip.failed(Failure::of(operation, hop)),
+                (Work::Execute, Some((hop, _))) => slip.failed(Failure::of(operation, hop)),
             };
             match next {
                 Next::Hop(next) => slip = next,

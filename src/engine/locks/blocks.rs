@@ -68,19 +68,19 @@ impl HeldBack {
         !entry.locks.was_held_back
             && !request.is_withdrawn()
             && (entry.needs_confirmation()
-                || ordered_names(request).any(|name| self.latest.contains_key(name)))
+                || ordered_names(request).any(|name| self.latest.contains_key(&*name)))
     }
 
     fn push(&mut self, key: SlotKey, request: &Arc<CoordinationRequest>) {
-        self.latest.extend(ordered_names(request).map(|name| (name.to_owned(), key)));
+        self.latest.extend(ordered_names(request).map(|name| (name.into_owned(), key)));
         self.queue.push_back((key, Arc::clone(request)));
     }
 
     fn pop(&mut self) {
         let Some((key, request)) = self.queue.pop_front() else { return };
         for name in ordered_names(&request) {
-            if self.latest.get(name) == Some(&key) {
-                self.latest.remove(name);
+            if self.latest.get(&*name) == Some(&key) {
+                self.latest.remove(&*name);
             }
         }
     }

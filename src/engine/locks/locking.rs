@@ -32,7 +32,7 @@ use crate::locks::{
 };
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{ClusterId, CoordinationId};
-use crate::model::lock::{Fence, LockMode, RequesterId, ResourceId};
+use crate::model::lock::{Fence, LockMode, Owner, RequesterId, ResourceId};
 use crate::model::outcome::{Decision, Outcome, Vote};
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -57,7 +57,7 @@ use crate::engine::table::{Entry, SlotKey};
 const FIRST_STARTS_MAX: usize = 10_000;
 /// How long a journal lookup may take before callers are notified that the journal is not
 /// responding.
-const LOOKUP_MAX: Duration = Duration::from_secs(5);
+pub(crate) const LOOKUP_MAX: Duration = Duration::from_secs(5);
 
 /// The locks of one coordination.
 #[derive(Default)]
@@ -176,7 +176,13 @@ impl Core {
             is_protected: true,
             coordination: Some(id.clone()),
             journal: Some(self.ports.journal.cluster().clone()),
+            owner: Some(self.lock_owner()),
         }
+    }
+
+    /// Distinguishes this journal's coordinations from others with the same ids.
+    pub(crate) fn lock_owner(&self) -> Owner {
+        Owner::of_journal(self.ports.journal.cluster())
     }
 }
 
@@ -429,7 +435,7 @@ impl EngineState {
             }
             Err(error) => tracing::warn!(%error, "could not release locks"),
         });
-        manager.release_all(&RequesterId::from(entry.id()), reply);
+        manager.release_all_of(&RequesterId::from(entry.id()), core.lock_owner(), reply);
     }
 
     /// Aborts coordinations that are still waiting for their locks.

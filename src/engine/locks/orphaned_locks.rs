@@ -117,7 +117,7 @@ impl Core {
             };
             if let Some(manager) = core.ports.locks.as_ref().filter(|_| is_over) {
                 tracing::info!(%requester, "releasing the locks of a dead process");
-                manager.release_orphaned(&requester);
+                manager.release_orphaned(&requester, core.lock_owner());
             }
         });
         self.find_stored(id, reply);

@@ -185,6 +185,11 @@ impl Coordinator {
         self.core.packs_floats()
     }
 
+    /// The owner of this journal's locks, as text. A transaction's block locks its keys under it.
+    pub fn lock_owner(&self) -> String {
+        self.core.lock_owner().to_string()
+    }
+
     /// Whether the latest read has found a store that another lock manager protects.
     pub fn has_protected_store(&self) -> bool {
         !lock(&self.core.services.0).protected.is_empty()

@@ -100,6 +100,7 @@ async fn next_token(manager: &dyn LockManager) -> Result<u64, Failure> {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     };
     let grant = answer_of(|reply| {
         manager.acquire(request, reply);

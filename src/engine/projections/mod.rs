@@ -232,7 +232,7 @@ impl EngineState {
 
 impl Core {
     /// The journal's event streams, if it supports them.
-    fn streams(&self) -> Result<&dyn Streams, EngineError> {
+    pub(crate) fn streams(&self) -> Result<&dyn Streams, EngineError> {
         self.ports.journal.streams().ok_or_else(|| EngineError::CannotProject {
             store: "*".to_owned(),
             reason: self.ports.journal.lacks_streams().unwrap_or_default().to_owned(),

@@ -17,7 +17,6 @@ use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::value::Value;
 use crate::protocol::startup::{
     Delivery, ForeignCommit, Observation, OwnerState, Startup, Status, Waits,
 };
@@ -92,14 +91,10 @@ impl Coordinator {
 impl Lag {
     fn repair(&self) -> Repair {
         let is_change = |operation: &&Operation| {
-            operation.store == self.store
-                && operation.kind != "check"
-                && operation.body.get("access").and_then(Value::as_text) != Some("read")
+            operation.store == self.store && operation.kind != "check" && !operation.is_read()
         };
         let changes = self.request.operations.iter().filter(is_change);
-        let keys = changes
-            .filter_map(|it| it.body.get("key").and_then(Value::as_text).or_else(|| it.resource()));
-        let keys = keys.map(str::to_owned).collect();
+        let keys = changes.filter_map(|it| it.keys().names().last().map(String::from)).collect();
         Repair { id: self.request.id.to_string(), store: self.store.to_string(), keys }
     }
 }

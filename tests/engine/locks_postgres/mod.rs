@@ -141,6 +141,7 @@ fn request(name: &str, mode: LockMode, by: &str) -> LockRequest {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

@@ -61,7 +61,7 @@ fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_ar
     for _ in 0..18 {
         assert_eq!(answer(&notifications), [requester("dead")]);
     }
-    survivor.manager.release_orphaned(&requester("dead"));
+    survivor.manager.release_orphaned(&requester("dead"), unanimity::locks::Owner::Journal(1));
     database.wait_for("orphaned locks", "distributed_locks", 0);
     drop(survivor);
     database.wait_for("sessions", "lock_sessions WHERE session_id <> 0", 0);

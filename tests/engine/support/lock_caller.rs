@@ -183,6 +183,7 @@ pub(crate) fn request(resource: &str, mode: LockMode, name: &str) -> LockRequest
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

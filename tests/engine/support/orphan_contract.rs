@@ -25,6 +25,7 @@ pub(crate) fn open_request() -> LockRequest {
         is_protected: false,
         coordination: Some(id),
         journal: Some(ClusterId::new("journal").unwrap()),
+        owner: None,
     }
 }
 

@@ -86,6 +86,7 @@ impl World {
             is_protected: false,
             coordination: None,
             journal: None,
+            owner: None,
         };
         let downwards = self.stores[..=store].iter().rev().take(count);
         let resources: Vec<_> = downwards.map(|store| ResourceId::from(&store.name)).collect();

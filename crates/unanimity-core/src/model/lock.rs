@@ -71,9 +71,47 @@ id_type! {
     ResourceId, RESOURCE_CHARACTERS_MAX
 }
 id_type! {
-    /// The requester of a lock. A requester's locks never conflict with each other. A coordination
-    /// uses its own id.
+    /// The name of a lock's requester. Its locks conflict with each other only if they have
+    /// different [`Owner`]s. A coordination uses its own id.
     RequesterId, super::ids::ID_CHARACTERS_MAX
+}
+
+/// Who is behind a requester's name. `protocol/lock_table/owners.rs` has the rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Owner {
+    /// A task or thread of an application, by a random number.
+    Caller(u64),
+    /// The coordination with that id in one journal, by a digest of the journal's id.
+    Journal(u64),
+}
+
+impl Owner {
+    /// The owner of a journal's coordinations. The digest is FNV-1a, and is a stored format.
+    pub fn of_journal(journal: &ClusterId) -> Self {
+        let add = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        Self::Journal(journal.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, add))
+    }
+
+    /// Parses the displayed form: `o` or `j`, and 16 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (kind, digits) = text.split_at_checked(1)?;
+        let number = u64::from_str_radix(digits, 16).ok()?;
+        match kind {
+            "o" => Some(Self::Caller(number)),
+            "j" => Some(Self::Journal(number)),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Caller(number) => write!(formatter, "o{number:016x}"),
+            Self::Journal(number) => write!(formatter, "j{number:016x}"),
+        }
+    }
 }
 
 /// The id of a grant: `<resource>:<mode>:<sequence>`. Sequence numbers are never reused for a
@@ -156,6 +194,9 @@ pub struct LockRequest {
     /// its session (duty 7 of a lock manager).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<ClusterId>,
+    /// Who is behind the requester's name, or `None` for anyone who has that name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 /// A granted lock, as returned to its holder.

@@ -5,6 +5,7 @@ pub mod decode;
 pub mod event;
 pub mod ids;
 pub mod intervention;
+pub mod key;
 pub mod lock;
 pub mod notes;
 pub mod operation;

@@ -85,6 +85,10 @@ pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 /// and trace ids, so it is ignored when a repeated request is compared.
 pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 
+/// The field that marks an event whose `expected_version` was derived from those of later events.
+/// Both are ignored when a repeated request is compared.
+pub(crate) const DERIVED_VERSION_KEY: &str = "unanimity.derived_version";
+
 /// The `metadata` key that marks a saga whose pivot is compensated by its store.
 pub const REVERSIBLE_PIVOT_KEY: &str = "unanimity.reversible_pivot";
 

@@ -7,7 +7,8 @@ use std::borrow::Cow;
 use std::fmt::Display;
 
 use super::ids::{CoordinationId, IdError, StoreName};
-use super::notes::{RENDERED_KEY, WORKFLOWS_STORE};
+use super::key::Keys;
+use super::notes::{DERIVED_VERSION_KEY, RENDERED_KEY, WORKFLOWS_STORE};
 use super::value::{Entry, Value};
 
 /// The keys that the engine needs after a crash. Their values are never omitted.
@@ -58,9 +59,20 @@ impl Operation {
 
     /// Whether two operations are the same. Either may come from a journal that omits large values.
     pub fn is_same_work(&self, other: &Self) -> bool {
+        if [self, other].iter().any(|it| it.body.get(DERIVED_VERSION_KEY).is_some()) {
+            return self.without_version().is_same_work(&other.without_version());
+        }
         // A chosen id is in the body.
         (&self.store, &self.kind) == (&other.store, &other.kind)
             && self.compared_body().is_equal_modulo_omitted(&other.compared_body())
+    }
+
+    fn without_version(&self) -> Self {
+        let mut operation = self.clone();
+        if let Value::Map(entries) = &mut operation.body {
+            entries.retain(|(key, _)| key != DERIVED_VERSION_KEY && key != "expected_version");
+        }
+        operation
     }
 
     pub(crate) fn compared_body(&self) -> Cow<'_, Value> {
@@ -118,16 +130,24 @@ impl Operation {
         Err(bad_value("type", IdError::Empty))
     }
 
-    /// The resource within the store that a strong coordination locks, if the operation specifies
-    /// one.
-    pub fn resource(&self) -> Option<&str> {
-        ["resource", "key"].into_iter().find_map(|key| self.body.get(key)?.as_text())
+    /// The keys that the operation names.
+    pub fn keys(&self) -> Keys<'_> {
+        Keys::of(&self.body)
     }
 
-    /// The name under which the change is listed for cross-store readers: the resource, or a name
-    /// that is not locked.
+    /// A name under which the change is listed for cross-store readers, but that is not locked.
     pub fn listed_as(&self) -> Option<&str> {
-        self.resource().or_else(|| self.body.get("listed_as")?.as_text())
+        self.body.get("listed_as")?.as_text()
+    }
+
+    /// Whether the caller has declared that a step has nothing to undo.
+    pub fn needs_no_undo(&self) -> bool {
+        self.body.get("compensation") == Some(&Value::Null)
+    }
+
+    /// Whether the caller has declared that the operation changes nothing.
+    pub fn is_read(&self) -> bool {
+        self.body.get("access").and_then(Value::as_text) == Some("read")
     }
 }
 

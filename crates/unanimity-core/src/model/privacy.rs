@@ -62,7 +62,9 @@ impl CoordinationRequest {
 
     /// The operations that a repeat must have too.
     pub(crate) fn compared_operations(&self) -> impl Iterator<Item = Cow<'_, Operation>> {
-        let own = self.operations.iter().filter(|it| it.listed_as() != Some(OWNERS_NAME));
+        let is_of_owners =
+            |it: &Operation| it.listed_as() == Some(OWNERS_NAME) && it.keys().is_empty();
+        let own = self.operations.iter().filter(move |it| !is_of_owners(it));
         // Earlier releases did not pass the subject on.
         own.map(|it| self.with_subject(it).map_or(Cow::Borrowed(it), Cow::Owned))
     }

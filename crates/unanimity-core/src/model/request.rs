@@ -218,16 +218,32 @@ impl CoordinationRequest {
         }
     }
 
-    /// Whether `other` is a repeat of this request. The timeout and trace context may differ.
+    /// Whether `other` is a repeat of this request. The timeout, the trace context and the order
+    /// of the stores may differ.
     pub fn is_same_work(&self, other: &Self) -> bool {
+        self.id == other.id && self.differing_field(other).is_none()
+    }
+
+    /// The first field that keeps `other` from being a repeat, apart from its id.
+    pub fn differing_field(&self, other: &Self) -> Option<String> {
+        let has_stores = self.stores.iter().all(|store| other.stores.contains(store));
         let mut pairs = self.compared_operations().zip(other.compared_operations());
-        self.id == other.id
-            && self.kind == other.kind
-            && self.stores == other.stores
-            && self.compared_operations().count() == other.compared_operations().count()
-            && pairs.all(|(one, two)| one.is_same_work(&two))
-            && self.consistency == other.consistency
-            && is_equal_ignoring_keys(&self.metadata, &other.metadata, is_internal_key)
+        let field = if self.kind != other.kind {
+            "coordination_type"
+        } else if !has_stores || self.stores.len() != other.stores.len() {
+            "participating_stores"
+        } else if self.compared_operations().count() != other.compared_operations().count() {
+            "the number of operations"
+        } else if let Some(index) = pairs.position(|(one, two)| !one.is_same_work(&two)) {
+            return Some(format!("operations[{index}]"));
+        } else if self.consistency != other.consistency {
+            "consistency_level"
+        } else if !is_equal_ignoring_keys(&self.metadata, &other.metadata, is_internal_key) {
+            "metadata"
+        } else {
+            return None;
+        };
+        Some(field.to_owned())
     }
 }
 

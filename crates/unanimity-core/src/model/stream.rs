@@ -100,8 +100,8 @@ pub struct ParkedProjection {
 pub struct EventDraft<'a> {
     /// `stream`: the stream to append to.
     pub stream: &'a str,
-    /// `expected_version`: the version that the stream must have before this request's first event.
-    /// 0 means that the stream must not exist, and `None` accepts any version.
+    /// `expected_version`: the version that the stream must have before this request, or before
+    /// this event. 0 means that the stream must not exist, and `None` accepts any version.
     pub expected_version: Option<u64>,
     /// `type`: the type of the event.
     pub kind: &'a str,

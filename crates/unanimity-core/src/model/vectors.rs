@@ -32,6 +32,11 @@ impl VectorStores {
         }
     }
 
+    /// Whether the operations for a store may be packed.
+    pub fn has(&self, store: &str) -> bool {
+        self.rounds.get(store).is_some()
+    }
+
     /// Packs the vectors of an operation and of its compensation.
     pub fn pack(&self, body: &mut Value) {
         let store = body.get("store").and_then(Value::as_text).unwrap_or_default();

@@ -24,9 +24,12 @@ pub struct OrderingKey {
 }
 
 impl OrderingKey {
-    /// The key of an operation.
-    pub fn of(operation: &Operation) -> Self {
-        Self { store: operation.store.clone(), key: operation.resource().map(str::to_owned) }
+    /// The queues of an operation: one for each of its names, or its store's keyless one.
+    pub fn of(operation: &Operation) -> impl Iterator<Item = Self> {
+        let keys = operation.keys();
+        let keyless = keys.is_empty().then_some(None);
+        let names = keys.names().map(|name| Some(name.into_owned())).chain(keyless);
+        names.map(|key| Self { store: operation.store.clone(), key })
     }
 }
 

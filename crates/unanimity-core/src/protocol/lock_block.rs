@@ -17,9 +17,11 @@
 //! Invariants: the guard of an unrecorded request is ignored or released by others only after its
 //! ticket has been revoked. The journal never gets a lock's name, which may identify a person.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::key::Keys;
 use crate::model::lock::{LockId, LockMode, ResourceId};
 use crate::model::notes::{HELD_LOCKS_KEY, WORKFLOWS_STORE};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
@@ -50,14 +52,15 @@ pub fn is_awaited(kind: CoordinationType, level: ConsistencyLevel, is_projection
 }
 
 /// The keys or streams on which a request is ordered by its begin record.
-pub fn ordered_names(request: &CoordinationRequest) -> impl Iterator<Item = &str> {
-    request.operations.iter().filter_map(move |operation| match request.kind {
-        CoordinationType::EventualConsistency => operation.resource(),
-        CoordinationType::EventSourcing => operation.body.get("stream")?.as_text(),
+pub fn ordered_names(request: &CoordinationRequest) -> impl Iterator<Item = Cow<'_, str>> {
+    let keys = request.operations.iter().map(move |operation| match request.kind {
+        CoordinationType::EventualConsistency => operation.keys(),
+        CoordinationType::EventSourcing => Keys::from_fields(None, operation.body.entry("stream")),
         CoordinationType::TwoPhaseCommit
         | CoordinationType::SagaOrchestration
-        | CoordinationType::SagaChoreography => None,
-    })
+        | CoordinationType::SagaChoreography => Keys::default(),
+    });
+    keys.flat_map(Keys::names)
 }
 
 /// Whether a requester has the form that `service.lock` generates: `host:pid:<16 hex digits>`.
@@ -117,13 +120,23 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Removes the origin from a request's metadata.
+    /// Whether [`Self::take`] would change a request.
+    pub fn is_in(request: &CoordinationRequest) -> bool {
+        [ORIGIN_KEY, HELD_LOCKS_KEY].iter().any(|key| request.metadata.entry(key).is_some())
+    }
+
+    /// Removes the origin from a request's metadata, and records the locks that it has borrowed.
     pub fn take(request: &mut CoordinationRequest) -> Self {
         let Value::Map(notes) = &mut request.metadata else { return Self::default() };
-        let Some(index) = notes.iter().position(|(key, _)| key == ORIGIN_KEY) else {
-            return Self::default();
-        };
-        let (_, note) = notes.remove(index);
+        let index = notes.iter().position(|(key, _)| key == ORIGIN_KEY);
+        let note = index.map_or(Value::Null, |index| notes.remove(index).1);
+        // Metadata that was copied from an earlier request names the locks of that one's block.
+        notes.retain(|(key, _)| key != HELD_LOCKS_KEY);
+        if let Some(borrowed @ Value::List(names)) = note.get("borrowed")
+            && !names.is_empty()
+        {
+            notes.push((HELD_LOCKS_KEY.into(), borrowed.clone()));
+        }
         let ids = |field| {
             let ids = note.get(field).and_then(Value::as_list).unwrap_or_default();
             ids.iter().filter_map(Value::as_text).map(LockId::from_text).collect()

@@ -1,9 +1,10 @@
 //! The locks that a coordination acquires, as a pure function of its request.
 //!
-//! Only "strong" requests take locks. Each operation with a `resource` or `key` locks
-//! `<store>/<key>`, in shared mode if its `access` is "read" and in exclusive mode otherwise. Each
-//! operation also takes the matching intent lock on its store. A keyless operation therefore
-//! conflicts only with coordinations that lock the entire store.
+//! Only "strong" requests take locks. Each operation locks `<store>/<key>` for its keys (see
+//! `model/key.rs`), in shared mode if its `access` is "read" and in exclusive mode otherwise. A
+//! saga's step also locks those of its compensation. Each operation takes the matching intent lock
+//! on its store. A keyless operation therefore conflicts only with coordinations that lock the
+//! entire store.
 //!
 //! Invariants: a given request always yields the same locks in the same order, so recovery acquires
 //! the same ones. Each resource has at most one intent lock and at most one other lock.
@@ -11,8 +12,10 @@
 use std::cmp::Reverse;
 
 use crate::model::ids::StoreName;
+use crate::model::key::Keys;
 use crate::model::lock::{LockMode, ResourceId};
-use crate::model::request::{ConsistencyLevel, CoordinationRequest};
+use crate::model::operation::Operation;
+use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 
 /// One lock that a coordination needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,22 +35,24 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
     }
     let mut planned = Vec::with_capacity(2 * request.operations.len());
     let mut add = |store: &StoreName, key: Option<&str>, is_shared: bool| {
-        let (intent, mode) = if is_shared {
-            (LockMode::IntentShared, LockMode::Shared)
-        } else {
-            (LockMode::IntentExclusive, LockMode::Exclusive)
+        let mode = match (key, is_shared) {
+            (None, true) => LockMode::IntentShared,
+            (None, false) => LockMode::IntentExclusive,
+            (Some(_), true) => LockMode::Shared,
+            (Some(_), false) => LockMode::Exclusive,
         };
         // A store that was only read is never called and receives no token.
         let participant = request.stores.iter().position(|it| it == store).unwrap_or(usize::MAX);
-        planned.push(PlannedLock { resource: store.into(), mode: intent, participant });
-        let resource = key.map(|key| ResourceId::of_key(store, key));
-        planned.extend(resource.map(|resource| PlannedLock { resource, mode, participant }));
+        let resource = key.map_or_else(|| store.into(), |key| ResourceId::of_key(store, key));
+        planned.push(PlannedLock { resource, mode, participant });
     };
     for operation in &request.operations {
-        let access = operation.body.get("access").and_then(|it| it.as_text());
-        add(&operation.store, operation.resource(), access == Some("read"));
+        for_each_lock(request.kind, operation, |key, is_shared| {
+            add(&operation.store, key, is_shared);
+        });
     }
     for (store, key, is_shared) in request.read_locks() {
+        add(&store, None, is_shared);
         add(&store, Some(key), is_shared);
     }
     // Sort the strongest lock of each kind first, so that deduplication keeps it.
@@ -56,6 +61,21 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
         later.resource == kept.resource && later.mode.is_intent() == kept.mode.is_intent()
     });
     planned
+}
+
+/// Calls `add(key, is_shared)` for each lock of an operation. No key stands for its store.
+pub fn for_each_lock(
+    kind: CoordinationType,
+    operation: &Operation,
+    mut add: impl FnMut(Option<&str>, bool),
+) {
+    let (keys, is_shared) = (operation.keys(), operation.is_read());
+    let is_covered = !kind.is_saga() || keys.replaces_key();
+    add(None, is_shared);
+    keys.locked().for_each(|key| add(Some(&key), is_shared));
+    if !is_covered && let Some(compensation) = operation.body.get("compensation") {
+        Keys::of(compensation).locked().for_each(|key| add(Some(&key), is_shared));
+    }
 }
 
 #[cfg(test)]

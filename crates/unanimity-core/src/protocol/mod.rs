@@ -58,6 +58,7 @@ pub mod eventual;
 pub mod fence;
 #[cfg(test)]
 mod fence_test;
+pub mod fields;
 pub mod fold;
 pub mod footprint;
 mod input;

@@ -37,6 +37,7 @@ fn row(held: &[LockMode]) -> Result<MatrixRow, IdError> {
         lease: None,
         working_since: Timestamp(0),
         is_protected: false,
+        owner: None,
     };
     let is_granted = |mode: &LockMode| {
         let mut table = LockTable::new(0, 1);

@@ -161,6 +161,7 @@ fn table_request(request: &LockRequest, now: Timestamp) -> AcquireRequest<'_> {
         resource: &request.resource,
         mode: request.mode,
         requester: &request.requester,
+        owner: request.owner,
         timeout: request.timeout,
         lease: request.lease,
         working_since: request.working_since.unwrap_or(now),

@@ -31,6 +31,7 @@ fn lock_request(requester: &str, on: &str, mode: LockMode) -> LockRequest {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

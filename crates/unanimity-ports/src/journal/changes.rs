@@ -22,7 +22,7 @@ pub struct NewChanges {
 /// Whether a request must keep its order with others.
 pub fn is_ordered(request: &CoordinationRequest) -> bool {
     request.kind == CoordinationType::EventualConsistency
-        && request.operations.iter().any(|operation| operation.resource().is_some())
+        && request.operations.iter().any(|operation| !operation.keys().is_empty())
 }
 
 /// Whether a record begins a change.
@@ -43,7 +43,7 @@ pub fn unsettled_keys(stored: &StoredCoordination) -> Vec<OrderingKey> {
             || matches!(state, Some(StepState::Completed | StepState::Failed))
     };
     let open = stored.request.operations.iter().enumerate().filter(|(step, _)| !is_settled(*step));
-    let keys = open.map(|(_, operation)| OrderingKey::of(operation));
+    let keys = open.flat_map(|(_, operation)| OrderingKey::of(operation));
     let mut keys: Vec<_> = keys.filter(|it| it.key.is_some()).collect();
     keys.sort_unstable();
     keys.dedup();

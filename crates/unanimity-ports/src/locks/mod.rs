@@ -5,7 +5,8 @@
 //! process's requests and locks in `protocol/lock_client`, through [`client`]. An implementation
 //! has these duties:
 //!
-//! 1. All holders of a resource either have compatible modes or are the same requester. Requests
+//! 1. All holders of a resource either have compatible modes or are the same requester, by name
+//!    and owner (`protocol/lock_table/owners.rs`). Releases and lists go by name alone. Requests
 //!    are granted in FIFO order. Adjacent compatible requests are granted together, and an upgrade
 //!    goes to the front of the queue.
 //! 2. Every wait ends with a grant, a timeout, a deadlock, [`LockManager::cancel`], or the manager
@@ -56,8 +57,8 @@ use std::time::{Duration, Instant};
 use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::ClusterId;
 pub use crate::model::lock::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
-    WaitId,
+    Deadlock, Grant, LockError, LockId, LockInfo, LockMode, LockRequest, Owner, RequesterId,
+    ResourceId, WaitId,
 };
 
 pub use self::shutdown::ShutdownSignal;
@@ -202,9 +203,15 @@ pub trait LockManager: Send + Sync {
     /// that it held.
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>);
 
+    /// Like [`Self::release_all`], for a coordination. A manager whose `release_all` reaches other
+    /// processes spares the locks of other owners.
+    fn release_all_of(&self, requester: &RequesterId, _owner: Owner, reply: LockReply<usize>) {
+        self.release_all(requester, reply);
+    }
+
     /// Releases a requester's orphaned locks, because its coordination has finished or never
     /// started. Locks of live sessions are not affected.
-    fn release_orphaned(&self, _requester: &RequesterId) {}
+    fn release_orphaned(&self, _requester: &RequesterId, _owner: Owner) {}
 
     /// Orphans a coordination's lock, because its engine has shut down while this manager stays
     /// open. Needless if [`LockManager::release_all`] also reaches the locks of other sessions.

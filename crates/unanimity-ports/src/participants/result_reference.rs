@@ -7,9 +7,9 @@
 //!
 //! Invariant: a reference that cannot be resolved is an error, which lists the available names.
 
+use crate::model::key::RESULT_REFERENCE as REFERENCE;
 use crate::model::value::{Entry, Typed, Value};
 
-const REFERENCE: &str = "$result";
 const PATH: &str = "path";
 /// The entries of an operation that may contain references.
 const ENTRIES: [&str; 5] = ["key", "value", "exists", "parameters", "expect_rows"];

@@ -4,9 +4,10 @@
 //! success. The message names the object, the method and the value.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::prelude::*;
-use pyo3::types::PyString;
+use pyo3::types::{PyBool, PyString};
 use unanimity::consensus::{BEGIN_KEY, Begin, DecisionStatus, Verdict};
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::intervention::Contradiction;
@@ -15,6 +16,7 @@ use unanimity::model::step::{StepAnswer, TransientCause, Work};
 use unanimity::model::value::Value;
 use unanimity::participants::ParticipantError;
 
+use crate::callbacks::call::passes;
 use crate::once::intern;
 use crate::values::convert::{Class, to_value};
 
@@ -120,20 +122,52 @@ pub(crate) fn acknowledgement_of(
     }
 }
 
-/// Converts the return value of a method that should return nothing. If it returns another method's
-/// result class, that result's status is honoured.
+static IS_FAILURE: Class = Class::new("unanimity._stores.answers", "is_failure");
+static IS_REJECTION: Class = Class::new("unanimity._stores.answers", "is_rejection");
+static DECISION_IN: Class = Class::new("unanimity._stores.answers", "decision_in");
+static WARN_OF_FALSE: Class = Class::new("unanimity._stores.answers", "warn_of_false");
+
+/// Converts the return value of `apply_event`. Stores return False for an event that they skip.
+pub(crate) fn applied_of(
+    answer: &Bound<'_, PyAny>,
+    has_warned: &AtomicBool,
+    origin: impl Fn() -> String,
+) -> StepAnswer {
+    let is_false = answer.cast::<PyBool>().is_ok_and(|truth| !truth.is_true());
+    if is_false && !has_warned.swap(true, Ordering::Relaxed) {
+        drop(WARN_OF_FALSE.get(answer.py()).and_then(|warn| warn.call1((origin(),))));
+    }
+    done_of(answer, origin)
+}
+
+/// Whether a consensus service has accepted a proposal. If not, it is asked for the decision.
+pub(crate) fn is_accepted(answer: &Bound<'_, PyAny>) -> bool {
+    let by_truth = || answer.is_truthy().unwrap_or(false) && !passes(&IS_REJECTION, answer);
+    answer.extract::<bool>().unwrap_or_else(|_| by_truth())
+}
+
+/// Converts the return value of a method that should return nothing. If it returns a result with a
+/// status, that status is honoured.
 pub(crate) fn done_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) -> StepAnswer {
     static OPERATION_RESULT: Class = Class::new("unanimity._stores", "OperationResult");
     let has_aborted = is_a(answer, &ABORT_RESULT);
     let is_result_class =
         has_aborted || is_a(answer, &COMMIT_RESULT) || is_a(answer, &OPERATION_RESULT);
-    if !is_result_class || !has_aborted && text_of(answer, "status").as_deref() == Some("SUCCESS") {
+    let is_success = if is_result_class {
+        !has_aborted && text_of(answer, "status").as_deref() == Some("SUCCESS")
+    } else {
+        answer.is_none() || !passes(&IS_FAILURE, answer)
+    };
+    if is_success {
         return StepAnswer::Done { result: Value::Null };
     }
     let expected = "return None on success, and raise an exception on failure";
     let message = unexpected(answer, &origin(), expected);
-    let is_final =
-        answer.getattr("retryable").and_then(|may| may.is_truthy()).is_ok_and(|may| !may);
+    let is_final = answer
+        .getattr("retryable")
+        .or_else(|_| answer.get_item("retryable"))
+        .and_then(|may| may.is_truthy())
+        .is_ok_and(|may| !may);
     if is_final {
         StepAnswer::Failed { message, retryable: false }
     } else {
@@ -209,26 +243,37 @@ pub(crate) fn ids_of(
 }
 
 pub(crate) fn verdict_of(answer: &Bound<'_, PyAny>) -> Verdict {
-    let begin = answer.get_item("evidence").and_then(|evidence| evidence.get_item(BEGIN_KEY));
+    let begin = evidence_in(answer).and_then(|evidence| evidence.get_item(BEGIN_KEY));
     let begin = begin.ok().and_then(|begin| begin.extract::<String>().ok());
     Verdict { status: decision_status_of(answer), begin: begin.as_deref().and_then(Begin::parse) }
+}
+
+fn evidence_in<'py>(answer: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    answer.get_item("evidence").or_else(|_| answer.getattr("evidence"))
 }
 
 fn decision_status_of(answer: &Bound<'_, PyAny>) -> DecisionStatus {
     if answer.is_none() {
         return DecisionStatus::Open;
     }
-    let decision = answer.get_item("decision").ok();
+    let decision = DECISION_IN.get(answer.py()).and_then(|find| find.call1((answer,))).ok();
     let decision = decision.and_then(|decision| decision.cast_into::<PyString>().ok());
     match decision.and_then(|name| Decision::parse(&name.to_string_lossy())) {
         Some(decision) => DecisionStatus::Decided { decision, read_only: read_only_in(answer) },
-        None => DecisionStatus::Unknown,
+        None => {
+            if !answer.contains("decision").unwrap_or(false) {
+                let expected =
+                    "return None, or a dict whose \"decision\" is \"COMMIT\" or \"ABORT\"";
+                unexpected(answer, "the consensus service's get_consensus_status()", expected);
+            }
+            DecisionStatus::Unknown
+        }
     }
 }
 
 /// The stores that had nothing to commit, according to the decision's evidence.
 fn read_only_in(answer: &Bound<'_, PyAny>) -> Vec<StoreName> {
-    let votes = answer.get_item("evidence").and_then(|evidence| evidence.get_item("votes"));
+    let votes = evidence_in(answer).and_then(|evidence| evidence.get_item("votes"));
     let votes =
         votes.ok().and_then(|votes| votes.extract::<HashMap<String, Option<String>>>().ok());
     let read_only =

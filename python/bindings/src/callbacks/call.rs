@@ -26,7 +26,7 @@ use unanimity::model::value::Value;
 use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, PrepareCall};
 
 use crate::callbacks::answers::{
-    acknowledgement_of, done_of, ids_of, step_answer_of, verdict_of, vote_of,
+    acknowledgement_of, applied_of, ids_of, is_accepted, step_answer_of, verdict_of, vote_of,
 };
 use crate::callbacks::prepare_health::PrepareHealth;
 use crate::errors;
@@ -157,6 +157,8 @@ pub(crate) struct Method {
     pub(crate) name: &'static str,
     /// Used only for `prepare_transaction`.
     pub(crate) health: PrepareHealth,
+    /// Whether a questionable result has been reported.
+    has_warned: AtomicBool,
 }
 
 impl Method {
@@ -169,7 +171,8 @@ impl Method {
         name: &'static str,
     ) -> Arc<Self> {
         let (bridge, owner) = (Arc::clone(bridge), owner.to_owned());
-        Arc::new(Self { bridge, callable, is_async, owner, name, health: PrepareHealth::default() })
+        let (health, has_warned) = (PrepareHealth::default(), AtomicBool::new(false));
+        Arc::new(Self { bridge, callable, is_async, owner, name, health, has_warned })
     }
 
     /// Looks up the bound method with this name, and whether calling it returns a coroutine.
@@ -482,10 +485,12 @@ impl PendingCall {
                 reply.send(answer);
                 return exit_exception.map_or(Ok(()), Err);
             }
-            CallReply::Applied(reply) => reply.send(done_of(answer, origin)),
+            CallReply::Applied(reply) => {
+                reply.send(applied_of(answer, &self.method.has_warned, origin));
+            }
             CallReply::List(reply) => reply.send(ids_of(answer, &origin())),
             CallReply::Proposal(reply) => {
-                let taken = answer.is_truthy().unwrap_or(false);
+                let taken = is_accepted(answer);
                 reply.send(if taken { Proposal::Taken } else { Proposal::NotTaken });
             }
             CallReply::Verdict(reply) => reply.send(verdict_of(answer)),
@@ -609,7 +614,7 @@ static IS_OUTAGE: Class = Class::new("unanimity._base.outages", "is_outage");
 static IS_TIMEOUT: Class = Class::new("unanimity._base.outages", "is_timeout");
 static IS_CLOSED: Class = Class::new("unanimity._base.outages", "is_closed");
 
-fn passes(test: &'static Class, error: &Bound<'_, PyAny>) -> bool {
+pub(super) fn passes(test: &'static Class, error: &Bound<'_, PyAny>) -> bool {
     test.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
 }
 

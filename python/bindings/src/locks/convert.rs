@@ -9,7 +9,7 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyList, PyString};
 use unanimity::locks::{
-    Deadlock, Grant, LockError, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
+    Deadlock, Grant, LockError, LockInfo, LockMode, LockRequest, Owner, RequesterId, ResourceId,
     WaitForGraph,
 };
 use unanimity::model::time::Timestamp;
@@ -32,7 +32,7 @@ pub(crate) fn lock_request(
     bounds: &Bounds,
     (resource_id, mode, requester_id): &Names<'_>,
     timeout: &Bound<'_, PyAny>,
-    lease: Option<f64>,
+    (lease, owner): (Option<f64>, Option<&str>),
 ) -> PyResult<LockRequest> {
     let own_lease = lease.map(|seconds| self::lease(mode.py(), seconds)).transpose()?;
     Ok(LockRequest {
@@ -45,6 +45,7 @@ pub(crate) fn lock_request(
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: owner.and_then(Owner::parse),
     })
 }
 

@@ -16,15 +16,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
 use unanimity::journal::ServiceEntry;
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::{self, Acquired, Grant, LockError, LockId, LockReply, Terms};
-use unanimity::model::ids::StoreName;
-use unanimity::model::lock::ResourceId;
 use unanimity::model::request::{ConsistencyLevel, CoordinationType};
 use unanimity::protocol::lock_block;
 
@@ -142,8 +139,9 @@ impl LockManager {
         names: Names<'_>,
         timeout: &Bound<'_, PyAny>,
         lease: Option<f64>,
+        owner: Option<&str>,
     ) -> PyResult<Py<PyAny>> {
-        self.request(py, &names, timeout, lease, Shape::Result)
+        self.request(py, &names, timeout, (lease, owner), Shape::Result)
     }
 
     /// Requests a lock. Returns an `ActiveLock`, or a `LockWait` for one. Raises if the lock is not
@@ -154,8 +152,9 @@ impl LockManager {
         names: Names<'_>,
         timeout: &Bound<'_, PyAny>,
         lease: Option<f64>,
+        owner: Option<&str>,
     ) -> PyResult<Py<PyAny>> {
-        self.request(py, &names, timeout, lease, Shape::Active)
+        self.request(py, &names, timeout, (lease, owner), Shape::Active)
     }
 
     /// Requests several locks, all or nothing. Returns a list of `ActiveLock` in request order, or
@@ -166,17 +165,17 @@ impl LockManager {
         py: Python<'_>,
         wishes: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
         requester: &Bound<'_, PyAny>,
-        limits: (Bound<'_, PyAny>, Option<f64>),
-        may_extend: bool,
+        limits: (Bound<'_, PyAny>, Option<f64>, bool),
+        owner: Option<&str>,
     ) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
-        let (timeout, lease) = limits;
+        let (timeout, lease, may_extend) = limits;
         let requests = wishes.iter().map(|(resource, mode)| {
             convert::lock_request(
                 &self.bounds,
                 &(resource.clone(), mode.clone(), requester.clone()),
                 &timeout,
-                lease,
+                (lease, owner),
             )
         });
         let requests = requests.collect::<PyResult<Vec<_>>>()?;
@@ -324,11 +323,11 @@ impl LockManager {
         py: Python<'_>,
         names: &Names<'_>,
         timeout: &Bound<'_, PyAny>,
-        lease: Option<f64>,
+        terms: (Option<f64>, Option<&str>),
         shape: Shape,
     ) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
-        let lock_request = convert::lock_request(&self.bounds, names, timeout, lease)?;
+        let lock_request = convert::lock_request(&self.bounds, names, timeout, terms)?;
         if let Some(local) = &self.local
             && let Some(grant) = local.try_acquire(&lock_request)
         {
@@ -399,13 +398,6 @@ pub(crate) fn port_of(
         Some((Ok(ours), object)) => ours.get().port(object.py()),
         Some((Err(_), object)) => Ok(Arc::new(PythonLocks::adapt(bridge, object)?)),
     }
-}
-
-/// The name of the lock that a strong coordination acquires for a key in a store.
-#[pyfunction]
-pub(crate) fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
-    let store = StoreName::new(store).map_err(|error| PyValueError::new_err(error.to_string()))?;
-    Ok(ResourceId::of_key(&store, key).to_string())
 }
 
 /// The name of a lock's guard.

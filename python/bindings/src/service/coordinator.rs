@@ -307,6 +307,10 @@ impl Coordinator {
         self.engine.ask(py, future, locks::services, |engine, reply| engine.services(reply))
     }
 
+    fn lock_owner(&self, py: Python<'_>) -> PyResult<String> {
+        Ok(self.engine.get(py)?.lock_owner())
+    }
+
     fn has_protected_store(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.engine.get(py)?.has_protected_store())
     }

@@ -3,6 +3,7 @@
 pub(super) mod budget;
 pub(super) mod convert;
 mod long_lists;
+pub(super) mod operations;
 pub(super) mod plan;
 pub(super) mod records;
 pub(super) mod request;

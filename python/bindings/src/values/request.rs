@@ -16,6 +16,7 @@ use crate::errors;
 use crate::once::intern;
 use crate::values::budget::{Budget, LimitExceeded};
 use crate::values::convert::{BadValue, from_value, value_within};
+use crate::values::value_size;
 
 /// Why a request cannot be read.
 pub(crate) enum Unreadable {
@@ -79,6 +80,18 @@ fn bodies(
     let Ok(list) = given.cast::<PyList>() else {
         return Err(BadField::kind("operations", given, "a list of dicts"));
     };
+    if let Some(left) = budget.bytes_left() {
+        let may_pack = |operation: &Bound<'_, PyAny>| {
+            let store = || operation.get_item("store")?.extract::<String>();
+            vectors.is_some_and(|vectors| store().ok().is_none_or(|store| vectors.has(&store)))
+        };
+        let checked = value_size::check_operations(list, left, may_pack);
+        // The conversion reports any other problem, with its path.
+        if let Some(bad) = checked.err().filter(|bad| bad.excess.is_some() || bad.raised.is_some())
+        {
+            return Err(BadField::value(bad, "operations"));
+        }
+    }
     let mut operations = Vec::with_capacity(list.len());
     let mut originals = Vec::with_capacity(list.len());
     for (index, operation) in list.iter().enumerate() {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
 use crate::once::intern;
 use crate::values::budget::LimitExceeded;
@@ -57,12 +57,37 @@ pub(crate) fn buffer_bytes(object: &Bound<'_, PyAny>) -> PyResult<usize> {
 /// Rejects a value whose JSON is certainly too large. A copy of a list of small numbers takes many
 /// times the size of its JSON.
 pub(crate) fn check(object: &Bound<'_, PyAny>, bytes_max: usize) -> Result<(), BadValue> {
-    Estimate { left: bytes_max, is_too_deep: false, known: HashMap::new() }.add(object, 0)
+    Estimate::new(bytes_max).add(object, 0)
+}
+
+/// Rejects operations whose JSON is certainly too large, together and with the digits of their
+/// numbers. Those count only if an operation cannot be packed.
+pub(crate) fn check_operations<'py>(
+    operations: &Bound<'py, PyList>,
+    bytes_max: usize,
+    may_pack: impl Fn(&Bound<'py, PyAny>) -> bool,
+) -> Result<(), BadValue> {
+    let mut estimate = Estimate { counts_digits: true, ..Estimate::new(bytes_max) };
+    let plain: Vec<_> = operations.iter().filter(|it| !may_pack(it)).collect();
+    estimate.add_all(PyList::new(operations.py(), plain)?.as_any(), 0)
+}
+
+/// A lower bound on the characters of a float after its first, without formatting it.
+fn more_characters(number: f64) -> usize {
+    // In this range there is no exponent, and twelve decimals are exact.
+    if !(1e-3..1e3).contains(&number.abs()) {
+        return 2;
+    }
+    let scales = std::iter::successors(Some(10.0_f64), |scale| Some(scale * 10.0)).take(12);
+    let needs_more = |scale: &f64| ((number * scale).round() / scale).to_bits() != number.to_bits();
+    2 + scales.take_while(needs_more).count() + usize::from(number < 0.0)
 }
 
 struct Estimate<'py> {
     /// The number of bytes remaining.
     left: usize,
+    measured: usize,
+    counts_digits: bool,
     /// The value may be circular. Its conversion reports that, with the path.
     is_too_deep: bool,
     /// The sizes of large containers, by their addresses, which the references keep in use.
@@ -70,6 +95,10 @@ struct Estimate<'py> {
 }
 
 impl<'py> Estimate<'py> {
+    fn new(left: usize) -> Self {
+        Self { left, measured: 0, counts_digits: false, is_too_deep: false, known: HashMap::new() }
+    }
+
     fn spend(&mut self, bytes: usize) -> Result<(), BadValue> {
         self.left = self.left.checked_sub(bytes).ok_or(LimitExceeded::Size)?;
         Ok(())
@@ -80,6 +109,16 @@ impl<'py> Estimate<'py> {
         self.spend(2)?;
         if object.is_exact_instance_of::<PyString>() || object.is_exact_instance_of::<PyBytes>() {
             return self.spend(object.len()?);
+        }
+        if self.counts_digits {
+            if let Ok(number) = object.cast_exact::<PyFloat>() {
+                return self.spend(more_characters(number.value()));
+            }
+            if let Ok(number) = object.cast_exact::<PyInt>() {
+                let digits =
+                    number.extract::<i64>().ok().and_then(|it| it.unsigned_abs().checked_ilog10());
+                return self.spend(digits.unwrap_or(0) as usize);
+            }
         }
         if is_immutable(object) {
             return Ok(());
@@ -115,9 +154,10 @@ impl<'py> Estimate<'py> {
     }
 
     fn add_all(&mut self, items: &Bound<'py, PyAny>, depth: usize) -> Result<(), BadValue> {
-        for (index, item) in items.try_iter()?.enumerate() {
+        for item in items.try_iter()? {
             self.add(&item?, depth + 1)?;
-            if index % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
+            self.measured += 1;
+            if self.measured.is_multiple_of(YIELD_INTERVAL) {
                 items.py().detach(|| ());
             }
         }

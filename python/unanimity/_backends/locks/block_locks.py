@@ -19,10 +19,10 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from ..._base.contexts import asynccontextmanager, contextmanager
-from ..._base.formatting import normalized_level
+from ..._base.formatting import enum_value, normalized_level
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
-from ..._engine import HELD_LOCKS_KEY, ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resource_of_key
+from ..._engine import ORIGIN_KEY, RUN_KEY, WORKFLOW_KEY, resources_of
 from ..._runtime.attempt import CURRENT, is_in_projection
 from ..._runtime.cleanup import run_later, run_to_completion
 from ..._types import CoordinationRequest, LockType
@@ -257,11 +257,10 @@ def annotated(
     if not isinstance(given, dict):
         return request
     notes: dict[str, Any] = {}
-    if borrowed:
-        notes[HELD_LOCKS_KEY] = [it.resource_id for it in borrowed]
-    if guarded or problem or is_in_projection():
+    if borrowed or guarded or problem or is_in_projection():
         notes[ORIGIN_KEY] = {
             **given.get(ORIGIN_KEY, {}),
+            "borrowed": [it.resource_id for it in borrowed],
             "locks": [it.held.lock_id for it in guarded],
             "problem": problem,
             "is_projection": is_in_projection(),
@@ -285,13 +284,5 @@ def _resources_of(request: CoordinationRequest) -> set[str]:
     """Return the names of the locks that a request takes: its stores and its keys."""
     if normalized_level(request.consistency_level) != "strong":
         return set()
-    needed: set[str] = set()
-    for operation in request.operations if isinstance(request.operations, list) else ():
-        store = operation.get("store") if isinstance(operation, dict) else None
-        if not isinstance(store, str):
-            continue
-        key = operation.get("resource", operation.get("key"))
-        needed.add(store)
-        if isinstance(key, str):
-            needed.add(resource_of_key(store, key))
-    return needed
+    operations = request.operations if isinstance(request.operations, list) else []
+    return set(resources_of(enum_value(request.coordination_type), operations))

@@ -15,6 +15,7 @@ from ..._base.ids import mint
 from ..._exceptions import LockTimeout
 from ..._runtime.cleanup import run_later
 from .native import NativeLockManager
+from .owners import OwnedName
 from .releasing import Release, release_or_retry
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ class HeldLocks:
     def __init__(self, manager: IDistributedLockManager, requester: str) -> None:
         """Create an empty set of locks."""
         self._manager = manager
-        self.requester = requester
+        self.requester: str = OwnedName(requester)
         self.is_lent = False
         """Whether a transaction has the same requester id, and so may have further locks."""
         self._lock_ids: list[str] = []

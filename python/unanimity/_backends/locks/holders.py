@@ -7,6 +7,7 @@ from weakref import WeakValueDictionary
 from ..._base.forks import live_members
 from ..._base.log import logger
 from . import ActiveLock
+from .owners import Owners
 
 _LOG = logger("unanimity.locks")
 _EARLY_LOSSES_MAX = 1_000
@@ -18,6 +19,7 @@ class Holders:
     def __init__(self) -> None:
         """Start without locks."""
         self._held: WeakValueDictionary[str, ActiveLock] = WeakValueDictionary()
+        self.owners = Owners()
         # A loss can be reported before the task that has requested the lock has its grant.
         self._early_losses: dict[str, str] = {}
 
@@ -31,6 +33,7 @@ class Holders:
         """Track a lock whose downgrade has given it a new id."""
         if (old := self._held.pop(old_id, None)) is not None and old is not held:
             old._is_held = False
+        self.owners.renamed(old_id, held.requester_id, held.lock_id, held.lock_type)
         self.add(held)
 
     def lost(self, lock_id: str, reason: str) -> None:
@@ -51,11 +54,13 @@ class Holders:
 
     def released(self, lock_id: str, requester_id: str) -> None:
         """Note that a requester gives up a lock."""
+        self.owners.released(lock_id, requester_id)
         if (held := self._held.get(lock_id)) is not None and held.requester_id == requester_id:
             held._is_held = False
             del self._held[lock_id]
 
     def released_all(self, requester_id: str | None) -> None:
         """Note that a requester, or else the whole manager, gives up its locks."""
+        self.owners.released_all(requester_id)
         for held in live_members(self._held):
             self.released(held.lock_id, requester_id or held.requester_id)

@@ -100,7 +100,7 @@ async def usable(manager: NativeLockManager) -> NativeLockManager:
             error,
         )
         await manager.close()
-        return LocalLockManager()
+        return LocalLockManager(max_wait_time_seconds=manager._wait_max)
     return manager
 
 

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 _LOG = logger("unanimity.locks")
 _Answer = TypeVar("_Answer")
+_Grant = TypeVar("_Grant", ActiveLock, LockAcquisitionResult)
 # How long an unresponsive server may delay a cancellation.
 _WITHDRAWAL_SECONDS = 1
 
@@ -193,8 +194,9 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
             resource_id: A name that you choose for the thing to lock, such as "invoices/7". It can
                 have at most 256 characters.
             lock_type: The lock's mode, such as `LockType.EXCLUSIVE` or `LockType.SHARED`.
-            requester_id: A name that you choose for the owner of the lock, such as "worker-1". Pass
-                the same name to `release_lock`.
+            requester_id: A name that you choose for the holder of the lock, such as "worker-1".
+                Pass the same name to `release_lock`. Tasks that pass the same name still exclude
+                each other, unless one has started the other while it held the lock.
             timeout_seconds: How long to wait for the lock. With 0, the call does not wait. With
                 None, it waits indefinitely, or for `max_wait_time_seconds` if you have created the
                 manager with that argument.
@@ -206,10 +208,26 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         if self._withdrawals:
             timeout_seconds = await self._after_withdrawals(requester_id, timeout_seconds)
         names = (resource_id, lock_type, requester_id)
-        answer = self._native.acquire(names, timeout_seconds, lease_seconds)
-        if isinstance(answer, _engine.LockWait):
-            return await self._await_grant(answer, requester_id)
-        return answer
+        return await self._request(self._native.acquire, names, timeout_seconds, lease_seconds)
+
+    async def _request(
+        self,
+        send: Callable[..., _Grant | _engine.LockWait[_Grant]],
+        names: tuple[str, LockType | str, str],
+        timeout: float | None,
+        lease: float | None,
+    ) -> _Grant:
+        """Request one lock on behalf of the calling task."""
+        owners, lock_ids = self._holders.owners, []
+        owner, claims = owners.begin((names[:2],), names[2])
+        try:
+            answer = send(names, timeout, lease and _seconds(lease), owner)
+            if isinstance(answer, _engine.LockWait):
+                answer = await self._await_grant(answer, names[2])
+            lock_ids = [answer.lock_id]
+            return answer
+        finally:
+            owners.end(claims, lock_ids)
 
     async def release_lock(self, lock_id: str, requester_id: str) -> bool:
         """Release a lock. Returns True, or False if `requester_id` does not hold that lock.
@@ -275,13 +293,14 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
             self._attach_to_loop()
         if self._withdrawals:
             timeout_seconds = await self._after_withdrawals(requester_id, timeout_seconds)
-        pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
+        pairs, lock_ids = _pairs(wishes), []
+        limits = (timeout_seconds, lease_seconds and _seconds(lease_seconds), may_extend)
+        owner, claims = self._holders.owners.begin(pairs, requester_id)
         try:
-            answer = self._native.hold_many(
-                pairs, requester_id, (timeout_seconds, lease_seconds), may_extend
-            )
+            answer = self._native.hold_many(pairs, requester_id, limits, owner)
             if isinstance(answer, _engine.LockWait):
                 answer = await self._await_grant(answer, requester_id)
+            lock_ids = [it.lock_id for it in answer]
             for held in answer:
                 self._holders.add(held)
             return answer
@@ -291,6 +310,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
                 "longer than the wait"
             )
             raise
+        finally:
+            self._holders.owners.end(claims, lock_ids)
 
     async def _release_many(self, lock_ids: list[str], requester_id: str) -> None:
         """Release several locks with one request."""
@@ -499,9 +520,7 @@ class Holding:
         timeout = self._timeout
         if manager._withdrawals:
             timeout = await manager._after_withdrawals(self._names[2], timeout)
-        held = manager._native.hold(self._names, timeout, self._lease)
-        if isinstance(held, _engine.LockWait):
-            held = await manager._await_grant(held, self._names[2])
+        held = await manager._request(manager._native.hold, self._names, timeout, self._lease)
         self._held = held
         manager._holders.add(held)
         self.lent = LentLock(manager, held, manager)
@@ -580,6 +599,25 @@ async def _update_held(
     return held
 
 
+def _seconds(lease: float) -> float:
+    if not hasattr(lease, "__float__"):
+        raise TypeError(f"lease_seconds must be a number of seconds, got {type(lease).__name__}")
+    return lease
+
+
+def _pairs(wishes: Iterable[Any]) -> list[tuple[str, LockType | str]]:
+    pairs = []
+    for wish in wishes:
+        pair = () if isinstance(wish, str) or not isinstance(wish, Iterable) else tuple(wish)
+        if len(pair) != 2:
+            raise InvalidRequest(
+                f"wishes must be a list of (resource_id, lock_type) pairs, but contains {wish!r}",
+                code="lock.invalid",
+            )
+        pairs.append(pair)
+    return pairs
+
+
 def positive(value: object, name: str) -> float | None:
     """Validate a number greater than 0, or None."""
     if value is None:
@@ -616,6 +654,7 @@ class Listeners:
 
     def _notify(self, event: _Event, arguments: tuple[object, ...]) -> None:
         if event == "on_lost":
+            self._holders.owners.released(str(arguments[0]), str(arguments[1]))
             self._holders.lost(str(arguments[0]), str(arguments[2]))
         for callback in list(self._callbacks.get(event, ())):
             try:

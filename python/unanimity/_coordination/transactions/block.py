@@ -14,7 +14,6 @@ from inspect import CORO_CREATED, getcoroutinestate
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from ..._base.arguments import checked_text
 from ..._base.forks import cached_property
 from ..._base.log import logger
 from ..._base.module_names import keep_module_name
@@ -30,7 +29,7 @@ from ..._exceptions import (
 from ..._runtime.attempt import BlockTasks
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
-from ..._stores.names import name_in, offered_by
+from ..._stores.names import checked_key, name_in, offered_by
 from ..._stores.operations import OffersOperations, add_to
 from ..._stores.vectors import with_packing
 from ..._types import (
@@ -179,7 +178,7 @@ class Transaction:
     async def lock(
         self,
         store: object,
-        key: str,
+        key: object,
         *,
         shared: bool = False,
         timeout_seconds: float | None = KEY_TIMEOUT,
@@ -195,8 +194,9 @@ class Transaction:
 
         Args:
             store: The store that has the key.
-            key: The key to lock. For a SQL store, choose any name for the row, such as "order-7",
-                and pass that name as `key=` to each statement that changes the row.
+            key: The key to lock. For a SQL store, choose any name for the row, such as "order-7" or
+                its primary key, and pass that name as `key=` to each statement that changes the
+                row.
             shared: Whether other transactions may hold a shared lock on the key at the same time.
             timeout_seconds: How long to wait for the lock.
 
@@ -217,8 +217,9 @@ class Transaction:
             await self._service._ready()
             self._locks = self._locks or KeyLocks(self._service, self.coordination_id, self._opener)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
+        key = checked_key(key, "key")
         try:
-            await self._locks.take(name, checked_text(key, "key", None), mode, timeout_seconds)
+            await self._locks.take(name, key, mode, timeout_seconds)
         except LockError as error:
             if isinstance(error, LockTimeout):
                 self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)

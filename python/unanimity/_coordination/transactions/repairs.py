@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from ..._base.forks import live_members
 from ..._base.timeouts import with_timeout
-from ..._engine import HELD_LOCKS_KEY, Coordinator, guard_of, resource_of_key
+from ..._engine import HELD_LOCKS_KEY, Coordinator, guard_of, key_text, resource_of_key
 from ..._exceptions import UnanimityError
 from ..._runtime.loop_thread import waiting_thread
 from ..._types import CoordinationRequest, CoordinationResult, TransactionState
@@ -82,7 +82,7 @@ class UnseenRepairs:
         for operation in request.operations:
             store, key = operation.get("store"), operation.get("key")
             is_replacing = operation.get("type") in _REPLACING
-            if not (is_replacing and isinstance(store, str) and isinstance(key, str)):
+            if not (is_replacing and isinstance(store, str)) or (key := key_text(key)) is None:
                 continue
             id = repair_of.get((store, key))
             if id is not None and self.locked.isdisjoint((store, resource_of_key(store, key))):

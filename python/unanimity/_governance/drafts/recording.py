@@ -14,7 +14,6 @@ from hashlib import sha256
 from inspect import isawaitable, iscoroutine
 from typing import TYPE_CHECKING, Any
 
-from ..._base.arguments import checked_text
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import TransactionInternals
@@ -24,7 +23,7 @@ from ..._exceptions import InvalidRequest, InvalidUse
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.noted_calls import noted_by
 from ..._stores import is_async, own_method
-from ..._stores.names import name_in
+from ..._stores.names import checked_key, name_in
 from ..._types import CoordinationRequest, CoordinationType
 from ..._values.untyped import for_stores
 from ..draft_tables import SUBJECT, Name
@@ -95,11 +94,16 @@ class DraftTransaction(Transaction):
 
     @noted_by(Transaction._note_call)
     async def lock(
-        self, store: object, key: str, *, shared: bool = False, timeout_seconds: float | None = 30
+        self,
+        store: object,
+        key: object,
+        *,
+        shared: bool = False,
+        timeout_seconds: float | None = 30,
     ) -> None:
         """Note the key's value. The draft is outdated if that changes."""
         self._check_not_finished()
-        await self.note(name_in(self._service.stores, store), checked_text(key, "key", None))
+        await self.note(name_in(self._service.stores, store), checked_key(key, "key"))
 
     @noted_by(Transaction._note_call)
     async def enlist(self, connection: Any, store: str | None = None) -> None:

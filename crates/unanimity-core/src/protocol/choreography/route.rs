@@ -12,6 +12,7 @@
 use crate::model::operation::{Invalid, Operation, wrong_type};
 use crate::model::request::{CoordinationRequest, in_operation};
 use crate::model::value::Value;
+use crate::protocol::saga::read_steps;
 
 /// The order of the operations, by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,13 +66,40 @@ impl Route {
             if operation.body.get("compensation").is_none() && !can_compensate(operation) {
                 return Err(Invalid(format!(
                     "operation '{}' cannot be undone if a later one fails: set 'compensation' to \
-                     an operation, to True if its store can undo it, or to None if there is \
+                     an operation, to True if your own store can undo it, or to None if there is \
                      nothing to undo",
                     operation.id
                 )));
             }
         }
         Ok(route)
+    }
+
+    /// Rejects the fields of an orchestrated saga that this route contradicts.
+    pub(in crate::protocol) fn check_steps(&self, operations: &[Operation]) -> Result<(), Invalid> {
+        let steps = read_steps(operations, |_| true).map_err(|error| Invalid(error.to_string()))?;
+        let mut has_run = vec![false; operations.len()];
+        for (position, index) in self.order.iter().copied().enumerate() {
+            let (Operation { id, body, .. }, step) = (&operations[index], &steps[index]);
+            let is_given = body.get("depends_on").is_some_and(|it| *it != Value::Null);
+            if is_given && let Some(later) = step.depends_on.iter().find(|it| !has_run[**it]) {
+                return Err(Invalid(format!(
+                    "operation '{id}' has '{}' in 'depends_on', but a choreographed saga would \
+                     not run that first; order the operations in the list, or with 'on' and \
+                     'emits'",
+                    operations[*later].id
+                )));
+            }
+            if step.is_pivot && position + 1 < self.length() {
+                return Err(Invalid(format!(
+                    "operation '{id}' is marked as 'pivot', but a choreographed saga compensates \
+                     every earlier step if a later one fails; remove 'pivot', or use \
+                     CoordinationType.SAGA_ORCHESTRATION"
+                )));
+            }
+            has_run[index] = true;
+        }
+        Ok(())
     }
 
     /// The number of operations.

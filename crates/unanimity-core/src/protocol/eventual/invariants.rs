@@ -15,7 +15,7 @@ impl Invariants for Eventual {
 
     fn check(&self, before: &Self::Before, effects: &[Effect]) -> Checked {
         check_coordination(&self.lifecycle, before, effects)?;
-        check_attempts(&self.progress, |step| self.predecessor(step).is_none(), effects)?;
+        check_attempts(&self.progress, |step| self.predecessors(step).next().is_none(), effects)?;
         let is_over = |step: usize| is_settled(&self.progress[step]);
         for effect in effects {
             match *effect {
@@ -24,7 +24,7 @@ impl Invariants for Eventual {
                     // Another release may have ordered the operations by other keys.
                     let is_inherited = self.is_rebuilt && attempt > 1;
                     require(
-                        is_inherited || self.predecessor(step).is_none_or(is_over),
+                        is_inherited || self.predecessors(step).all(is_over),
                         "the operations on a key run in order",
                     )?;
                 }
@@ -46,9 +46,11 @@ impl Invariants for Eventual {
 }
 
 impl Eventual {
-    /// The previous operation on the same key.
-    fn predecessor(&self, step: usize) -> Option<usize> {
-        let steps = &self.queues[self.turn_of(step)?].steps;
-        steps[..steps.partition_point(|it| *it < step)].last().copied()
+    /// The previous operation on each of its keys.
+    fn predecessors(&self, step: usize) -> impl Iterator<Item = usize> {
+        self.turns_of(step).filter_map(move |turn| {
+            let steps = &self.queues[turn].steps;
+            steps[..steps.partition_point(|it| *it < step)].last().copied()
+        })
     }
 }

@@ -20,8 +20,8 @@
 //!
 //! - No participant is called before the intent is on disk. The begin record serves as the intent
 //!   for the first attempt of each key's first operation.
-//! - An operation starts only while this coordination is at the front of the key's queue, and only
-//!   after every earlier operation on that key is done or abandoned.
+//! - An operation starts only while this coordination is at the front of the queues of its keys,
+//!   and only after every earlier operation on those keys is done or abandoned.
 //! - The machine leaves a queue only once the results are on disk.
 //! - The coordination finishes when every operation is done or has been abandoned by an operator.
 //!   If any was abandoned, the outcome is heuristic: the request was accepted but not fully
@@ -46,6 +46,7 @@ use crate::model::step::{StepAnswer, StepResults, Work};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
+use super::fields::{Field, Treatment, treatment};
 use super::key_order::OrderingKey;
 use super::lifecycle::{self, Assignment, Header, Lifecycle};
 use super::operator::Settlement;
@@ -57,8 +58,8 @@ use super::{saga, steps};
 /// An operation, as returned by `check`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The key that determines its ordering.
-    pub key: OrderingKey,
+    /// The queues that determine its ordering: one, or two if it has a resource and a key.
+    pub keys: Vec<OrderingKey>,
     /// The retry limit.
     pub retries: Retries,
     /// The timeout per attempt, or `None` to use the request's timeout.
@@ -81,7 +82,8 @@ pub struct Plan {
 /// Validates a request's operations and returns them as steps.
 pub fn check(request: &CoordinationRequest) -> Result<Vec<Step>, Invalid> {
     let step = |operation: &Operation| {
-        for key in ["depends_on", "pivot", "compensation"] {
+        let is_rejected = |field: &Field| treatment(*field, request.kind) == Treatment::Rejected;
+        for key in Field::ALL.into_iter().filter(is_rejected).map(Field::as_str) {
             // In a compensating hop of a choreographed saga, the operation contains the
             // compensation.
             let is_given = !matches!(operation.body.get(key), None | Some(Value::Null));
@@ -95,7 +97,7 @@ pub fn check(request: &CoordinationRequest) -> Result<Vec<Step>, Invalid> {
             }
         }
         Ok(Step {
-            key: OrderingKey::of(operation),
+            keys: OrderingKey::of(operation).collect(),
             retries: saga::retries(operation),
             timeout: saga::timeout(operation),
         })
@@ -112,8 +114,8 @@ pub struct Eventual {
     queues: Vec<KeyQueue>,
     /// Whether the machine was rebuilt from records.
     is_rebuilt: bool,
-    /// The queue index of each step.
-    turns: Vec<usize>,
+    /// The queue indexes of each step.
+    turns: Vec<[Option<usize>; 2]>,
     /// The queues of keyless operations, at most one per store.
     keyless: Vec<usize>,
 }
@@ -136,11 +138,12 @@ impl Eventual {
     /// Creates the machine for a newly accepted request.
     pub fn new(assignment: Assignment, plan: Plan, now: Timestamp) -> Self {
         let (mut queues, mut known): (Vec<KeyQueue>, _) = (Vec::new(), BTreeMap::new());
-        for (step, planned) in plan.steps.iter().enumerate() {
-            let turn = *known.entry(&planned.key).or_insert(queues.len());
+        let steps = plan.steps.iter().enumerate();
+        for (step, key) in steps.flat_map(|(step, it)| it.keys.iter().map(move |key| (step, key))) {
+            let turn = *known.entry(key).or_insert(queues.len());
             if turn == queues.len() {
                 queues.push(KeyQueue {
-                    key: planned.key.clone(),
+                    key: key.clone(),
                     steps: Vec::new(),
                     settled: 0,
                     has_turn: false,
@@ -153,7 +156,7 @@ impl Eventual {
         let mut machine = Self {
             progress: Progress::new(plan.steps.len()),
             queues,
-            turns: vec![0; plan.steps.len()],
+            turns: vec![[None; 2]; plan.steps.len()],
             keyless: Vec::new(),
             lifecycle: Lifecycle::new(assignment, now),
             is_rebuilt: false,
@@ -163,11 +166,14 @@ impl Eventual {
         machine
     }
 
-    /// Records which queue each step belongs to.
+    /// Records which queues each step belongs to.
     fn index_queues(&mut self) {
+        self.turns.fill([None; 2]);
         self.keyless.clear();
         for (turn, queue) in self.queues.iter().enumerate() {
-            queue.steps.iter().for_each(|step| self.turns[*step] = turn);
+            for step in &queue.steps {
+                self.turns[*step] = [Some(turn), self.turns[*step][0]];
+            }
             if queue.key.key.is_none() {
                 self.keyless.push(turn);
             }
@@ -285,8 +291,13 @@ impl Eventual {
         if self.progress[step].phase != StepPhase::Waiting {
             return self.leave_early(turn, effects);
         }
-        let is_intended =
-            queue.steps[0] == step && self.progress[step].attempts_of(Work::Execute) == 0;
+        // The other queue starts the step when that is ready too.
+        let mut turns = self.turns_of(step);
+        if !self.has_turn(step) || turns.any(|it| self.first_unsettled(it) != Some(step)) {
+            return;
+        }
+        let is_first = self.turns_of(step).all(|it| self.queues[it].steps[0] == step);
+        let is_intended = is_first && self.progress[step].attempts_of(Work::Execute) == 0;
         if is_intended {
             self.progress[step].start_attempt(now, Work::Execute);
             self.queues[turn].started_at = now;
@@ -307,10 +318,9 @@ impl Eventual {
         }
     }
 
-    /// The queue of a step, or `None` if that queue was already finished before a crash.
-    fn turn_of(&self, step: usize) -> Option<usize> {
-        let turn = self.turns[step];
-        (turn < self.queues.len()).then_some(turn)
+    /// The queues of a step, without those that were already finished before a crash.
+    fn turns_of(&self, step: usize) -> impl Iterator<Item = usize> + use<> {
+        self.turns[step].into_iter().flatten()
     }
 
     /// When to leave a queue early, if its operations are keyless and one is in flight.
@@ -337,7 +347,7 @@ impl Eventual {
         for step in steps {
             let attempt = self.progress[*step].start_attempt(now, Work::Execute);
             tries.extend(attempt.map(|attempt| (*step, attempt)));
-            if let Some(turn) = self.turn_of(*step) {
+            for turn in self.turns_of(*step) {
                 self.queues[turn].started_at = now;
             }
         }
@@ -414,7 +424,7 @@ impl Eventual {
             let backoff = &self.plan.backoff;
             effects.extend(progress.retry_later(now, (request, step), (work, &failure), backoff));
         }
-        if lets_others_pass && let Some(turn) = self.turn_of(step) {
+        if lets_others_pass && let Some(turn) = self.turns_of(step).next() {
             self.leave_early(turn, effects);
         }
     }
@@ -422,7 +432,7 @@ impl Eventual {
     /// Called when these operations are done or abandoned. Starts the next operations on their
     /// keys, or finishes the coordination.
     fn settled(&mut self, now: Timestamp, steps: &[usize], effects: &mut Vec<Effect>) {
-        let mut turns: Vec<usize> = steps.iter().filter_map(|step| self.turn_of(*step)).collect();
+        let mut turns: Vec<usize> = steps.iter().flat_map(|step| self.turns_of(*step)).collect();
         turns.retain(|turn| self.queues[*turn].has_turn);
         turns.sort_unstable();
         turns.dedup();
@@ -486,7 +496,7 @@ impl Eventual {
     }
 
     fn has_turn(&self, step: usize) -> bool {
-        self.turn_of(step).is_some_and(|turn| self.queues[turn].has_turn)
+        self.turns[step][0].is_some() && self.turns_of(step).all(|turn| self.queues[turn].has_turn)
     }
 
     /// Settles parked and failing operations that an operator has completed manually or abandoned.
@@ -569,7 +579,6 @@ impl Eventual {
         }
         let progress = &machine.progress;
         machine.queues.retain(|queue| queue.steps.iter().any(|step| !is_settled(&progress[*step])));
-        machine.turns.fill(usize::MAX);
         machine.index_queues();
         machine.progress.sort();
         machine
@@ -619,9 +628,10 @@ impl Eventual {
         let note = progress.note.as_deref().unwrap_or("no reason given");
         let tries = tries(progress.attempts_of(Work::Execute));
         // A keyless operation blocks only later operations in the same request.
-        let waiting = match operation.resource() {
-            Some(_) => "later operations on the same key are blocked; ",
-            None => "",
+        let waiting = if operation.keys().is_empty() {
+            ""
+        } else {
+            "later operations on the same key are blocked; "
         };
         format!(
             "operation '{}' on store '{}' failed after {tries}: {note}; {waiting}fix the \

@@ -38,6 +38,7 @@ fn request(timeout: Option<Duration>, lease: Option<Duration>) -> LockRequest {
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

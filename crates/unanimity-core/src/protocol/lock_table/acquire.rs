@@ -45,7 +45,7 @@ impl LockTable {
         };
         if request.timeout == Some(Duration::ZERO) {
             self.record(Rule::RefusedAtOnce, State::Requested);
-            let requester = self.requesters.find(request.requester.as_str());
+            let requester = self.requester_of(request);
             let error = self.timed_out(at, requester, (request.mode, ahead), Duration::ZERO);
             return Answer::Refused(error);
         }
@@ -78,7 +78,7 @@ impl LockTable {
         request: &AcquireRequest<'_>,
         is_no_upgrade: bool,
     ) -> Option<(usize, Rank)> {
-        let requester = self.requesters.find(request.requester.as_str());
+        let requester = self.requester_of(request);
         let waiting = &self.requesters[requester.filter(|_| self.groups_repeats)?].waiting;
         let here = waiting.iter().filter(|(queue, _)| *queue == at);
         let equal = here.filter_map(|(_, wait)| {
@@ -158,11 +158,28 @@ impl LockTable {
         if rule != Rule::GrantedUpgrade {
             return;
         }
-        if let Some(requester) = self.requesters.find(request.requester.as_str())
+        if let Some(requester) = self.requester_of(request)
             && !self.requesters[requester].waiting.is_empty()
         {
             self.break_cycles(now, requester, effects);
         }
+    }
+
+    /// The requester that a request belongs to, if that has a lock or a wait. Of several that its
+    /// owner could join, one that holds a lock is preferred, because the request may be for it.
+    fn requester_of(&self, request: &AcquireRequest<'_>) -> Option<Slot> {
+        let ranked = self.requesters.find_all(request.requester.as_str()).filter_map(|slot| {
+            let requester = &self.requesters[slot];
+            Some((requester.owners.matches(request.owner)?, requester.held.is_empty(), slot))
+        });
+        ranked.min().map(|(_, _, slot)| slot)
+    }
+
+    fn add_requester(&mut self, request: &AcquireRequest<'_>) -> Slot {
+        let slot =
+            self.requester_of(request).unwrap_or_else(|| self.requesters.add(request.requester));
+        self.requesters[slot].owners.add(request.owner);
+        slot
     }
 
     fn impossible(&mut self, error: LockError) -> Answer {
@@ -176,7 +193,7 @@ impl LockTable {
             return Verdict::Grant(Rule::Granted);
         }
         // A new requester has no locks or waits on this resource.
-        let Some(requester) = self.requesters.find(request.requester.as_str()) else {
+        let Some(requester) = self.requester_of(request) else {
             return Verdict::Wait(Rule::Queued, queue.waiters.len());
         };
         let (granted, queued, ahead) = match queue.own_lock(requester, request.mode) {
@@ -190,7 +207,7 @@ impl LockTable {
 
     /// Grants a request.
     fn hold(&mut self, now: Timestamp, at: Slot, request: &AcquireRequest<'_>) -> Grant {
-        let requester = self.requesters.find_or_add(request.requester);
+        let requester = self.add_requester(request);
         self.requesters[requester].add_claim(request.working_since, request.is_protected);
         self.add_holder(now, (at, requester), request.mode, request.lease)
     }
@@ -241,7 +258,7 @@ impl LockTable {
         wait: WaitId,
         request: &AcquireRequest<'_>,
     ) -> Slot {
-        let requester = self.requesters.find_or_add(request.requester);
+        let requester = self.add_requester(request);
         let record = &mut self.requesters[requester];
         record.add_claim(request.working_since, request.is_protected);
         record.waiting.push((at, wait));

@@ -238,6 +238,7 @@ mod tests {
                 lease: None,
                 working_since: Timestamp(i64::try_from(number).unwrap()),
                 is_protected: false,
+                owner: None,
             };
             let wait = WaitId(u64::try_from(number).unwrap());
             let mut effects = Vec::new();

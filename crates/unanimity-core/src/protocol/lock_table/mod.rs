@@ -13,6 +13,8 @@
 //! deadlock is detected when the wait that completes it starts, and its youngest unprotected member
 //! is rejected.
 //!
+//! Requests with one name have separate requesters if their owners differ (`owners`).
+//!
 //! Each grant has a token, drawn from one monotonic counter for all resources. The token fences off
 //! earlier holders and makes the grant's id unique.
 //!
@@ -36,6 +38,7 @@
 mod acquire;
 mod cycles;
 mod invariants;
+pub mod owners;
 mod queue;
 mod registry;
 mod release;
@@ -52,7 +55,7 @@ use registry::{Registry, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::model::lock::{
-    Deadlock, Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId,
+    Deadlock, Grant, LockError, LockId, LockMode, Owner, RequesterId, ResourceId, WaitId,
 };
 use crate::model::time::Timestamp;
 
@@ -68,6 +71,8 @@ pub struct AcquireRequest<'a> {
     pub mode: LockMode,
     /// The requester.
     pub requester: &'a RequesterId,
+    /// Who is behind the requester's name.
+    pub owner: Option<Owner>,
     /// How long to wait. Zero means do not wait, and `None` means wait indefinitely.
     pub timeout: Option<Duration>,
     /// How long the grant lasts without renewal. `None` means until it is released.

@@ -12,6 +12,7 @@ use super::registry::{Record, Slot};
 use crate::model::lock::{LockMode, RequesterId, ResourceId, WaitId};
 use crate::model::time::Timestamp;
 use crate::protocol::claim::covers;
+use crate::protocol::lock_table::owners::Owners;
 
 /// A holder of the resource.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -206,6 +207,8 @@ impl Record for Queue {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Requester {
     pub(super) name: RequesterId,
+    #[serde(default, skip_serializing_if = "Owners::is_unknown")]
+    pub(super) owners: Owners,
     /// The requester's locks as `(queue, token)`, sorted by token.
     pub(super) held: Vec<(Slot, u64)>,
     pub(super) waiting: Vec<(Slot, WaitId)>,
@@ -241,7 +244,8 @@ impl Record for Requester {
 
     fn new(name: RequesterId) -> Self {
         let working_since = Timestamp::PAST;
-        Self { name, held: Vec::new(), waiting: Vec::new(), working_since, is_protected: false }
+        let (owners, held, waiting) = (Owners::default(), Vec::new(), Vec::new());
+        Self { name, owners, held, waiting, working_since, is_protected: false }
     }
 
     fn name(&self) -> &RequesterId {
@@ -249,7 +253,7 @@ impl Record for Requester {
     }
 
     fn rename(&mut self, name: RequesterId) {
-        self.name = name;
+        (self.name, self.owners) = (name, Owners::default());
     }
 
     fn is_empty(&self) -> bool {

@@ -55,9 +55,11 @@ impl LockTable {
         effects: &mut Vec<Effect>,
     ) -> usize {
         self.expire_due(now, effects);
-        let Some(slot) = self.requesters.find(requester.as_str()) else { return 0 };
-        let record = &self.requesters[slot];
-        let (held, waiting) = (record.held.clone(), record.waiting.clone());
+        let mut slots: Vec<Slot> = self.requesters.find_all(requester.as_str()).collect();
+        slots.sort_unstable();
+        let records = || slots.iter().map(|slot| &self.requesters[*slot]);
+        let held: Vec<_> = records().flat_map(|it| it.held.iter().copied()).collect();
+        let waiting: Vec<_> = records().flat_map(|it| it.waiting.iter().copied()).collect();
         // Remove all entries before granting anything, or this requester's own requests could be
         // granted.
         for (_, wait) in &waiting {

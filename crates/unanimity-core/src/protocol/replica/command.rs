@@ -13,7 +13,7 @@ use super::arrival::{MoveState, MoveStep};
 use super::rules::Rules;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::lock::{
-    Deadlock, Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId,
+    Deadlock, Grant, LockError, LockId, LockMode, Owner, RequesterId, ResourceId, WaitId,
 };
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
@@ -175,6 +175,9 @@ pub enum Command {
         /// members support this, because an older member would release the locks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         journal: Option<ClusterId>,
+        /// Who is behind the requester's name. Ignored until all members support it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<Owner>,
     },
     /// Cancels a waiting request. Returns [`Answer::Done`]. If the request is still waiting, an
     /// effect rejects it.

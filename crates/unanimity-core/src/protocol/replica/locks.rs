@@ -17,7 +17,9 @@ use super::Replica;
 use super::command::{Answer, Effect};
 use super::rules::Rules;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
-use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId};
+use crate::model::lock::{
+    Grant, LockError, LockId, LockMode, Owner, RequesterId, ResourceId, WaitId,
+};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_table::{self, AcquireRequest, LockTable};
 use crate::protocol::restore::restored_position;
@@ -40,6 +42,8 @@ pub(super) struct LockRequest {
     pub(super) coordination: Option<CoordinationId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) journal: Option<ClusterId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<Owner>,
     /// The locks held so far, in the order of `wanted`.
     pub(super) grants: Vec<Grant>,
 }
@@ -456,6 +460,7 @@ fn table_request(request: &LockRequest, at: usize, now: Timestamp) -> AcquireReq
         resource,
         mode: *mode,
         requester: &request.requester,
+        owner: request.owner,
         timeout: request.until.map(|until| until.since(now)),
         // Pass only a zero lease through, so that the table rejects it.
         lease: request.lease.filter(Duration::is_zero),

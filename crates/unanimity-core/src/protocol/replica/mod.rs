@@ -331,6 +331,7 @@ impl Replica {
                 is_protected,
                 coordination,
                 journal,
+                owner,
             } => {
                 let request = LockRequest {
                     instance: instance.clone(),
@@ -343,6 +344,7 @@ impl Replica {
                     is_protected: *is_protected,
                     coordination: coordination.clone(),
                     journal: journal.clone(),
+                    owner: owner.filter(|_| self.rules >= Rules::LOCK_OWNERS),
                     grants: Vec::new(),
                 };
                 self.locks.acquire(request, step)

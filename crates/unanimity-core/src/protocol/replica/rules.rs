@@ -40,6 +40,8 @@ impl Rules {
     pub const PACKED_FLOATS: Self = Self(9);
     /// Decisions can be removed without their coordinations, and a journal has notes.
     pub const RETENTION: Self = Self(10);
+    /// Lock requests with one name exclude each other if their owners differ.
+    pub const LOCK_OWNERS: Self = Self(10);
     /// The latest version that this release supports.
     pub const LATEST: Self = Self::RETENTION;
 

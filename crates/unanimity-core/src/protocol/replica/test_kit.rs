@@ -275,6 +275,7 @@ impl Random {
                     is_protected: self.below(4) == 0,
                     coordination: None,
                     journal: None,
+                    owner: None,
                 }
             }
         }

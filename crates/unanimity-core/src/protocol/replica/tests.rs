@@ -20,6 +20,7 @@ fn acquire(wait: u64, who: &str, wanted: &[(&str, LockMode)], millis: Option<u64
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

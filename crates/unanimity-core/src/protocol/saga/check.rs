@@ -63,9 +63,9 @@ pub enum CheckError {
     /// A step has no compensation, although the saga can abort after it.
     #[error(
         "operation '{operation}' has no compensation, but the saga can still abort {until}; \
-         set its 'compensation' to {{\"type\": ..., ...}}, or list its type in the store's \
-         compensable_operations if compensate_operation() undoes it; use \"compensation\": \
-         None only if there is nothing to undo"
+         set its 'compensation' to {{\"type\": ..., ...}}, or, for a store that you have \
+         written, list its type in compensable_operations if compensate_operation() undoes it; use \
+         \"compensation\": None only if there is nothing to undo"
     )]
     NoCompensation {
         /// The operation's id.
@@ -99,6 +99,16 @@ pub(in crate::protocol) fn steps_of(
     operations: &[Operation],
     can_compensate: impl Fn(&Operation) -> bool,
 ) -> Result<Vec<Step>, CheckError> {
+    let steps = read_steps(operations, can_compensate)?;
+    check_cycles(operations, &steps)?;
+    Ok(steps)
+}
+
+/// Reads the fields of each step, without comparing the steps.
+pub(in crate::protocol) fn read_steps(
+    operations: &[Operation],
+    can_compensate: impl Fn(&Operation) -> bool,
+) -> Result<Vec<Step>, CheckError> {
     // Most sagas name no dependencies.
     let positions = LazyCell::new(|| {
         let ids = operations.iter().enumerate().rev().map(|(at, it)| (it.id.as_str(), at));
@@ -114,7 +124,6 @@ pub(in crate::protocol) fn steps_of(
             timeout: timeout(operation),
         });
     }
-    check_cycles(operations, &steps)?;
     Ok(steps)
 }
 

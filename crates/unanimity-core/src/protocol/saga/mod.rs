@@ -45,7 +45,7 @@ mod outcome;
 mod rules;
 mod stepping;
 
-pub(in crate::protocol) use check::{retries, steps_of, timeout};
+pub(in crate::protocol) use check::{read_steps, retries, steps_of, timeout};
 
 pub use check::{CheckError, check, past_pivot};
 pub use rules::{Rule, State, TRANSITIONS, Transition};

@@ -11,6 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use crate::model::ids::StoreName;
+use crate::model::key::Keys;
 use crate::model::request::CoordinationRequest;
 
 /// A transaction's write set.
@@ -38,8 +39,10 @@ impl Name<'_> {
 pub struct ChangedName<'a> {
     /// The store.
     pub store: &'a str,
-    /// The key, or `None` if the operation may change anything in the store.
-    pub name: Option<&'a str>,
+    /// The keys. Without any name, the operation may change anything in the store.
+    pub keys: Keys<'a>,
+    /// See [`crate::model::operation::Operation::listed_as`].
+    pub listed_as: Option<&'a str>,
     /// Whether the operation is read-only.
     pub is_read: bool,
 }
@@ -48,8 +51,9 @@ pub struct ChangedName<'a> {
 pub fn changed(request: &CoordinationRequest) -> Names {
     let operations = request.operations.iter().map(|operation| ChangedName {
         store: operation.store.as_str(),
-        name: operation.listed_as(),
-        is_read: operation.body.get("access").and_then(|it| it.as_text()) == Some("read"),
+        keys: operation.keys(),
+        listed_as: operation.listed_as(),
+        is_read: operation.is_read(),
     });
     names_of(request.stores.iter().map(StoreName::as_str), &operations.collect::<Vec<_>>())
 }
@@ -63,10 +67,11 @@ pub fn names_of<'a>(
     let mut names = Vec::with_capacity(2 * operations.len());
     for operation in operations.iter().filter(|operation| !operation.is_read) {
         let store = operation.store;
-        names.push(match operation.name {
-            Some(key) => Name::Key(store, key).digest(),
-            None => Name::UnknownKeys(store).digest(),
-        });
+        names.extend(operation.keys.clone().names().map(|key| Name::Key(store, &key).digest()));
+        names.extend(operation.listed_as.map(|name| Name::Key(store, name).digest()));
+        if operation.keys.is_empty() && operation.listed_as.is_none() {
+            names.push(Name::UnknownKeys(store).digest());
+        }
         names.push(Name::Any(store).digest());
     }
     for store in stores.filter(|store| operations.iter().all(|it| it.store != *store)) {

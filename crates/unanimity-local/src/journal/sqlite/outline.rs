@@ -10,8 +10,10 @@ use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use crate::model::key::Keys;
 use crate::model::outcome::Decision;
 use crate::model::request::CoordinationType;
+use crate::model::value::Value;
 use crate::protocol::whole_reads::{ChangedName, Names, names_of};
 
 /// The parts of a record that delivery tracking needs.
@@ -76,10 +78,8 @@ struct Operation<'a> {
 struct Body<'a> {
     #[serde(borrow)]
     store: Text<'a>,
-    #[serde(borrow, default)]
-    resource: Text<'a>,
-    #[serde(borrow, default)]
-    key: Text<'a>,
+    resource: Option<Value>,
+    key: Option<Value>,
     #[serde(borrow, default)]
     listed_as: Text<'a>,
     #[serde(borrow, default)]
@@ -91,7 +91,8 @@ impl Request<'_> {
         let operations = self.operations.iter().filter_map(|Operation { body }| {
             Some(ChangedName {
                 store: body.store.get()?,
-                name: [&body.resource, &body.key, &body.listed_as].into_iter().find_map(Text::get),
+                keys: Keys::from_fields(body.resource.as_ref(), body.key.as_ref()),
+                listed_as: body.listed_as.get(),
                 is_read: body.access.get() == Some("read"),
             })
         });
@@ -129,7 +130,7 @@ mod tests {
     use crate::model::ids::InstanceId;
     use crate::model::record::Record;
     use crate::model::request::{CoordinationRequest, RequestParts};
-    use crate::model::value::Value;
+    use crate::model::value::Typed;
     use crate::protocol::whole_reads::changed;
 
     #[test]
@@ -146,6 +147,7 @@ mod tests {
                 operation(vec![("key", "a \"quoted\" kéy".into()), ("value", Value::Int(7))]),
                 operation(vec![("key", Value::Int(7)), ("listed_as", "named".into())]),
                 operation(vec![("key", Value::List(vec![Value::Null])), ("resource", "r".into())]),
+                operation(vec![("key", Typed::new("date", "2030-01-02").into())]),
                 operation(vec![("key", "only read".into()), ("access", "read".into())]),
             ],
             timeout_seconds: 1.0,

@@ -33,7 +33,7 @@ use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
     Deadlock, Grant, LockId, LockInfo, LockListener, LockManager, LockReply, LockRequest, OpenLock,
-    RequesterId, ResourceId, WaitForGraph, WaitId,
+    Owner, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::reply::Lost;
 use crate::model::lock::LockMode;
@@ -146,7 +146,7 @@ impl LockManager for HostLockManager {
     }
 
     /// Orphaned locks are in the server's table, and only the server process is notified of them.
-    fn release_orphaned(&self, requester: &RequesterId) {
+    fn release_orphaned(&self, requester: &RequesterId, _: Owner) {
         if let Some(server) = self.shared.server() {
             server.release_orphaned(requester);
         }

@@ -46,6 +46,7 @@ fn lock_request(resource: &str, requester: &str, timeout: Duration) -> LockReque
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 
@@ -314,7 +315,7 @@ fn what_a_dead_process_left_is_free_once_the_engine_says_so() {
     two.close();
     let (_, waiting) = acquire(&one, vec![lock_request("a", "x", LONG)]);
     assert!(waiting.recv_timeout(Duration::from_millis(50)).is_err());
-    one.release_orphaned(&RequesterId::new("c-1").unwrap());
+    one.release_orphaned(&RequesterId::new("c-1").unwrap(), crate::locks::Owner::Journal(1));
     waiting.recv_timeout(LONG).unwrap().unwrap();
 }
 

@@ -20,7 +20,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the keys that determine a request's ordering.
 pub(super) fn keys_of(request: &CoordinationRequest) -> Vec<OrderingKey> {
-    request.operations.iter().map(OrderingKey::of).collect()
+    request.operations.iter().flat_map(OrderingKey::of).collect()
 }
 
 /// A submitted row that is awaiting a response.

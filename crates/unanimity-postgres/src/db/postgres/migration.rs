@@ -189,19 +189,28 @@ pub static LOCKS: Schema = Schema {
         include_str!("../migrations/postgres/added_functions.sql")
     )],
     accepted: 1,
-    additions: &[LOCK_FUNCTIONS],
+    additions: &[LOCK_OWNERS],
 };
 
 /// Lock functions whose cost is independent of the queue length, and which retain the locks of
 /// coordinations whose process has exited.
 pub const LOCK_FUNCTIONS: Addition = Addition {
     table: "distributed_locks",
-    // The number is the revision of the functions, and must match `added_functions.sql`.
+    // The number is the oldest revision of `added_functions.sql` that does this.
     is_applied: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
          AND substring(prosrc FROM '[0-9]+')::int >= 8)",
     sql: include_str!("../migrations/postgres/added_functions.sql"),
     without: "long lock queues are slow, and the locks of a dead process are released immediately",
+};
+
+/// The latest revision of the same functions, which tells apart the requesters with one name.
+pub const LOCK_OWNERS: Addition = Addition {
+    is_applied: "EXISTS (SELECT FROM pg_proc \
+         WHERE oid = to_regprocedure('unanimity_lock_revision()') \
+         AND substring(prosrc FROM '[0-9]+')::int >= 9)",
+    without: "callers that pass the same requester_id do not exclude each other",
+    ..LOCK_FUNCTIONS
 };
 
 /// The event bus tables.

@@ -32,9 +32,9 @@ const HAS_FOREIGN: &str = "SELECT EXISTS (SELECT FROM (\
 /// The buckets of a request's ordered keys.
 pub(crate) fn buckets_of(request: &CoordinationRequest) -> impl Iterator<Item = i32> {
     let operations = if is_ordered(request) { &request.operations[..] } else { &[] };
-    operations.iter().filter_map(|operation| {
+    operations.iter().flat_map(|operation| operation.keys().names()).filter_map(|name| {
         let add = |sum: u32, byte: u8| (sum * 31 + u32::from(byte)) % BUCKETS;
-        i32::try_from(operation.resource()?.bytes().fold(0, add)).ok()
+        i32::try_from(name.bytes().fold(0, add)).ok()
     })
 }
 

@@ -13,7 +13,8 @@ use sha2::{Digest, Sha256};
 
 use super::shared::State;
 use crate::locks::{
-    LockError, LockId, LockInfo, LockReply, RequesterId, ResourceId, WaitForGraph, WaitId,
+    LockError, LockId, LockInfo, LockReply, LockRequest, Owner, RequesterId, ResourceId,
+    WaitForGraph, WaitId,
 };
 use crate::model::ids::{ClusterId, hex};
 use crate::model::time::Timestamp;
@@ -57,8 +58,9 @@ pub(super) struct Query {
 }
 
 pub(super) enum QueryKind {
-    ReleaseAll(RequesterId, LockReply<usize>),
-    ReleaseOrphaned(RequesterId),
+    /// Spares the locks of this owner's namesakes.
+    ReleaseAll(RequesterId, Option<Owner>, LockReply<usize>),
+    ReleaseOrphaned(RequesterId, Owner),
     Renew(Renewal, LockReply<bool>),
     Status(Option<ResourceId>, LockReply<Vec<LockInfo>>),
     Graph(LockReply<WaitForGraph>),
@@ -75,9 +77,9 @@ pub(super) struct Renewal {
 impl QueryKind {
     pub(super) fn fail(self, error: LockError) {
         match self {
-            Self::ReleaseAll(_, reply) => reply.send(Err(error)),
+            Self::ReleaseAll(.., reply) => reply.send(Err(error)),
             // The engine will be notified of these locks again.
-            Self::ReleaseOrphaned(_) => {}
+            Self::ReleaseOrphaned(..) => {}
             Self::Renew(_, reply) => reply.send(Err(error)),
             Self::Status(_, reply) => reply.send(Err(error)),
             Self::Graph(reply) => reply.send(Err(error)),
@@ -202,7 +204,7 @@ impl Batch {
         }
         let request = &wait.request;
         let columns = &mut self.columns;
-        columns.waits.push(wait_name(instance, number, request.journal.as_ref()));
+        columns.waits.push(wait_name(instance, number, request));
         columns.resources.push(request.resource.as_str().to_owned());
         columns.modes.push(request.mode.as_str());
         columns.requesters.push(request.requester.as_str().to_owned());
@@ -224,8 +226,7 @@ impl Batch {
 
     fn add_cancel(&mut self, number: WaitId, state: &State, instance: &str) {
         let Some(wait) = state.client.wait(number) else { return };
-        let journal = wait.request.journal.as_ref();
-        self.columns.cancels.push(wait_name(instance, number, journal));
+        self.columns.cancels.push(wait_name(instance, number, &wait.request));
         self.columns.cancel_resources.push(wait.request.resource.as_str().to_owned());
         self.cancels.push(number);
     }
@@ -237,7 +238,7 @@ impl Batch {
         let Some(held) = held.collect::<Option<Vec<_>>>() else { return };
         let mut names = Vec::with_capacity(held.len());
         for held in held {
-            names.push(wait_name(instance, held.data, held.request.journal.as_ref()));
+            names.push(wait_name(instance, held.data, &held.request));
             self.columns.cancel_resources.push(held.request.resource.as_str().to_owned());
         }
         self.columns.cancels.extend_from_slice(&names);
@@ -280,22 +281,20 @@ impl Batch {
     }
 }
 
-/// The name of a wait on the server. If it includes a journal, the lock outlives the session.
-pub(super) fn wait_name(
-    instance: &str,
-    WaitId(number): WaitId,
-    journal: Option<&ClusterId>,
-) -> String {
-    match journal {
-        Some(journal) => format!("{instance}:{number}@{}", journal_tag(journal)),
-        None => format!("{instance}:{number}"),
+/// The name of a wait on the server: `instance:number#owner@journal`. The owner and the journal are
+/// optional. With a journal, the lock outlives the session.
+pub(super) fn wait_name(instance: &str, WaitId(number): WaitId, request: &LockRequest) -> String {
+    let owner = request.owner.map(|it| format!("#{it}")).unwrap_or_default();
+    match &request.journal {
+        Some(journal) => format!("{instance}:{number}{owner}@{}", journal_tag(journal)),
+        None => format!("{instance}:{number}{owner}"),
     }
 }
 
 /// Extracts the number from a wait's name, if the wait belongs to this instance.
 pub(super) fn wait_number(instance: &str, name: &str) -> Option<WaitId> {
     let number = name.strip_prefix(instance)?.strip_prefix(':')?;
-    number.split('@').next()?.parse().ok().map(WaitId)
+    number.split(['#', '@']).next()?.parse().ok().map(WaitId)
 }
 
 /// A short tag that identifies a journal and contains no spaces.

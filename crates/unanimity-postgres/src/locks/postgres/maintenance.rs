@@ -21,6 +21,7 @@ use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
 use crate::locks::{Deadlock, RequesterId};
+use crate::protocol::lock_table::owners::by_names;
 
 /// Coalesces a burst of new waits into one search.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
@@ -35,6 +36,7 @@ const SWEEP: &str = "SELECT * FROM unanimity_lock_sweep($1, $2, $3)";
 const ORPHANED: &str = "SELECT DISTINCT holder_id, split_part(wait_id, '@', 2) \
      FROM distributed_locks WHERE session_id = 0";
 const REFUSE: &str = "SELECT * FROM unanimity_lock_refuse($1, $2, $3, $4)";
+const REFUSE_WAITS: &str = "SELECT * FROM unanimity_lock_refuse_waits($1, $2, $3, $4)";
 const DETECT: &str = "SELECT pg_advisory_xact_lock(hashtextextended('unanimity_lock_detect', 0))";
 const MAY_CLOSE_CYCLE: &str = "SELECT unanimity_lock_may_close_circle($1)";
 /// After a full search, the next one is delayed by this multiple of its duration.
@@ -228,11 +230,16 @@ async fn detect(
         let Some(deadlock) = cycles.into_iter().find_map(|cycle| cycle.deadlock(now)) else {
             return connection.commit().await;
         };
+        let (waits, deadlock) = (query::waits_of(&claims, &deadlock.victim), by_names(&deadlock));
         let Deadlock { victim, resource, .. } = &deadlock;
         let record = response::encode_deadlock(&deadlock);
-        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
-            [&session, &victim.as_str(), &resource.as_str(), &record];
-        let rows = connection.query(REFUSE, &parameters).await?;
+        let (victim, resource) = (victim.as_str(), resource.as_str());
+        let rows = match &waits {
+            None => connection.query(REFUSE, &[&session, &victim, &resource, &record]).await?,
+            Some(waits) => {
+                connection.query(REFUSE_WAITS, &[&session, waits, &resource, &record]).await?
+            }
+        };
         connection.commit().await?;
         let is_refused = |row: &tokio_postgres::Row| row.get::<_, &str>(0) == "d";
         // The notification completes the victim's request, which must not be completed twice.

@@ -44,12 +44,13 @@ use super::heartbeat::Heartbeats;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
     Acquired, Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode,
-    LockReply, LockRequest, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
+    LockReply, LockRequest, Owner, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
 };
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::db::postgres::Server;
 use crate::protocol::lock_client::{EndReason, Standing};
+use crate::protocol::lock_table::owners::are_rivals;
 
 /// The manager's name in error messages.
 const NAME: &str = "the PostgreSQL lock manager";
@@ -145,6 +146,29 @@ impl PostgresLockManager {
             inner.fail_queued();
             drop(guard);
         });
+    }
+
+    /// Releases a requester's locks and ends its waits, except those of the owner's namesakes.
+    fn release_by_name(
+        &self,
+        requester: &RequesterId,
+        owner: Option<Owner>,
+        reply: LockReply<usize>,
+    ) {
+        let is_own = |request: &LockRequest| !are_rivals(owner, request.owner);
+        self.inner.step(|state| {
+            for lock_id in state.client.locks_of(requester) {
+                if state.client.lock(&lock_id).is_some_and(|held| is_own(&held.request)) {
+                    state.client.begin_release(self.inner.now(), &lock_id, requester);
+                }
+            }
+            for wait in state.client.waits_of(requester) {
+                if state.client.wait(wait).is_some_and(|wait| is_own(&wait.request)) {
+                    state.client.end(self.inner.now(), wait, EndReason::Abandoned);
+                }
+            }
+        });
+        self.query(QueryKind::ReleaseAll(requester.clone(), owner, reply), None);
     }
 
     fn query(&self, kind: QueryKind, resource: Option<&ResourceId>) {
@@ -302,19 +326,15 @@ impl LockManager for PostgresLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        self.inner.step(|state| {
-            for lock_id in state.client.locks_of(requester) {
-                state.client.begin_release(self.inner.now(), &lock_id, requester);
-            }
-            for wait in state.client.waits_of(requester) {
-                state.client.end(self.inner.now(), wait, EndReason::Abandoned);
-            }
-        });
-        self.query(QueryKind::ReleaseAll(requester.clone(), reply), None);
+        self.release_by_name(requester, None, reply);
     }
 
-    fn release_orphaned(&self, requester: &RequesterId) {
-        self.query(QueryKind::ReleaseOrphaned(requester.clone()), None);
+    fn release_all_of(&self, requester: &RequesterId, owner: Owner, reply: LockReply<usize>) {
+        self.release_by_name(requester, Some(owner), reply);
+    }
+
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
+        self.query(QueryKind::ReleaseOrphaned(requester.clone(), owner), None);
     }
 
     fn find_orphaned(&self) {

@@ -14,9 +14,12 @@ use super::connection::{Connection, QueryError};
 use super::shared::{Inner, State};
 use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
 use crate::locks::client::Wire;
-use crate::locks::{LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId, WaitForGraph};
+use crate::locks::{
+    LockError, LockId, LockInfo, LockMode, Owner, RequesterId, ResourceId, WaitForGraph,
+};
 use crate::protocol::claim::Claim;
 use crate::protocol::lock_client::Standing;
+use crate::protocol::lock_table::owners::{Namesakes, name_of};
 use crate::protocol::snapshot::Snapshot;
 
 const RENEW: &str = "UPDATE distributed_locks SET renewed_at = clock_timestamp(), \
@@ -36,26 +39,30 @@ const RELEASE_ORPHANED: Releaser = ("unanimity_lock_release_left", "session_id =
 const CLAIMS: &str = "\
      SELECT c.resource_id, c.lock_type, c.requester, c.token, c.since, \
         CASE WHEN c.until < '9999-12-31 00:00:00+00' THEN c.until END AS until, \
-        c.working_since, c.is_protected FROM ( \
+        c.working_since, c.is_protected, c.wait_id, \
+        (SELECT to_regprocedure('unanimity_lock_rivals(text, text)') IS NOT NULL) FROM ( \
         SELECT d.resource_id, d.lock_type, d.holder_id AS requester, d.fencing_token AS token, \
             d.acquired_at AS since, d.expires_at AS until, d.working_since, d.is_protected, \
-            0 AS part, d.fencing_token AS place \
+            0 AS part, d.fencing_token AS place, d.wait_id \
         FROM distributed_locks d WHERE d.expires_at > clock_timestamp() \
         UNION ALL SELECT q.resource_id, q.lock_type, q.requester_id, NULL, q.requested_at, \
             q.timeout_at, q.working_since, q.is_protected, \
             CASE WHEN (SELECT to_regprocedure('unanimity_lock_revision()') IS NOT NULL) \
             OR EXISTS (SELECT FROM distributed_locks o WHERE \
                 o.resource_id = q.resource_id AND o.holder_id = q.requester_id) \
-            THEN 1 ELSE 2 END, q.position_in_queue \
+            THEN 1 ELSE 2 END, q.position_in_queue, q.wait_id \
         FROM lock_wait_queue q WHERE q.deadlock IS NULL \
      ) AS c WHERE ";
 
 const ORDER: &str = " ORDER BY c.resource_id, c.part, c.place";
 
 /// A row, both as a claim for the locking rules and as information for display.
-struct LockRow {
+struct LockRow<'a> {
     info: LockInfo,
     claim: Claim,
+    wait: &'a str,
+    /// `None` if the server's functions ignore owners.
+    owner: Option<Owner>,
 }
 
 /// Runs a query. On failure, returns the query along with the error.
@@ -67,11 +74,11 @@ pub(super) async fn answer(
 ) -> Result<(), (QueryError, Query)> {
     let sent = Instant::now();
     let rows = match &query.kind {
-        QueryKind::ReleaseAll(requester, _) => {
-            release(inner, connection, session, requester, RELEASE_ALL).await
+        QueryKind::ReleaseAll(requester, owner, _) => {
+            release(inner, connection, session, (requester, *owner), RELEASE_ALL).await
         }
-        QueryKind::ReleaseOrphaned(requester) => {
-            release(inner, connection, session, requester, RELEASE_ORPHANED).await
+        QueryKind::ReleaseOrphaned(requester, owner) => {
+            release(inner, connection, session, (requester, Some(*owner)), RELEASE_ORPHANED).await
         }
         QueryKind::Renew(renewal, _) => {
             let text = format!("{RENEW} RETURNING lock_id");
@@ -89,12 +96,12 @@ pub(super) async fn answer(
         Err(error) => return Err((error, query)),
     };
     match query.kind {
-        QueryKind::ReleaseAll(requester, reply) => {
+        QueryKind::ReleaseAll(requester, _, reply) => {
             let released = inner.apply(&rows, (session, None));
             inner.forget_released(&requester, &released);
             reply.send(Ok(released.len()));
         }
-        QueryKind::ReleaseOrphaned(_) => drop(inner.apply(&rows, (session, None))),
+        QueryKind::ReleaseOrphaned(..) => drop(inner.apply(&rows, (session, None))),
         QueryKind::Renew(Renewal { lock_id, lease, was_held }, reply) => {
             let from = inner.driver.time_of(sent);
             let renew = |state: &mut State| state.client.renewed(&lock_id, from, lease).is_some();
@@ -104,7 +111,7 @@ pub(super) async fn answer(
             let infos = rows.iter().filter_map(lock_row).map(|row| row.info);
             reply.send(Ok(with_positions(infos.collect())));
         }
-        QueryKind::Graph(reply) => reply.send(Ok(snapshot(&rows).edges())),
+        QueryKind::Graph(reply) => reply.send(Ok(wait_for(&rows))),
     }
     Ok(())
 }
@@ -113,23 +120,32 @@ pub(super) async fn answer(
 ///
 /// The function takes an advisory lock for each resource, and the server's lock table is small. So
 /// batches first release all but 256 locks. A batch may commit asynchronously, but the function's
-/// commit makes it durable.
+/// commit makes it durable. The function goes by name alone, so batches release all locks if
+/// another journal has the same requester.
 async fn release(
     inner: &Inner,
     connection: &Connection,
     session: i64,
-    requester: &RequesterId,
+    (requester, owner): (&RequesterId, Option<Owner>),
     (function, condition): Releaser,
 ) -> Result<Vec<Row>, QueryError> {
     let none = "'{}'";
+    let is_rival = owner.map_or_else(
+        || "false".to_owned(),
+        |owner| format!("(wait_id LIKE '%#j%' AND wait_id NOT LIKE '%#{owner}%')"),
+    );
+    let has_rival =
+        format!("EXISTS (SELECT FROM distributed_locks WHERE holder_id = $2::text AND {is_rival})");
     let text = format!(
         "WITH excess AS ( \
             SELECT array_agg(lock_id::text) AS ids, array_agg(resource_id::text) AS resources, \
                 array_agg(holder_id::text) AS holders \
             FROM (SELECT lock_id, resource_id, holder_id FROM distributed_locks \
-                WHERE holder_id = $2::text AND {condition} OFFSET 256 LIMIT 256) AS d \
+                WHERE holder_id = $2::text AND {condition} AND NOT {is_rival} \
+                OFFSET CASE WHEN {has_rival} THEN 0 ELSE 256 END LIMIT 256) AS d \
             HAVING count(*) > 0) \
-         SELECT * FROM {function}($1::bigint, $2::text) WHERE NOT EXISTS (SELECT FROM excess) \
+         SELECT * FROM {function}($1::bigint, $2::text) \
+            WHERE NOT EXISTS (SELECT FROM excess) AND NOT {has_rival} \
          UNION ALL SELECT b.* FROM excess e, unanimity_lock_batch($1::bigint, \
             e.ids, e.resources, e.holders, {none}, {none}, {none}, {none}, {none}, {none}, {none}, \
             NULL, NULL, NULL, NULL, NULL, NULL) AS b \
@@ -189,7 +205,7 @@ pub async fn read_tables(server: &Server) -> Result<LockTables, LockError> {
         QueryError::SessionEnded => LockError::Closed,
     })?;
     let infos = rows.iter().filter_map(lock_row).map(|row| row.info);
-    Ok(LockTables { infos: with_positions(infos.collect()), waits: snapshot(&rows).edges() })
+    Ok(LockTables { infos: with_positions(infos.collect()), waits: wait_for(&rows) })
 }
 
 /// The claims on all resources that have waiters.
@@ -198,17 +214,46 @@ pub(super) async fn waited_claims(connection: &Connection) -> Result<Vec<Row>, Q
     connection.query(&format!("{CLAIMS} {waited} {ORDER}"), &[]).await
 }
 
+/// The rows, with claims whose requesters are told apart from others with their names.
+fn by_holders(rows: &[Row]) -> impl Iterator<Item = LockRow<'_>> {
+    let mut namesakes = Namesakes::default();
+    rows.iter().filter_map(lock_row).map(move |mut row| {
+        row.claim.requester = namesakes.holder_of(&row.info.requester, row.owner);
+        row
+    })
+}
+
 /// Builds the queues from the rows of [`waited_claims`].
 pub(super) fn snapshot(rows: &[Row]) -> Snapshot {
     let mut snapshot = Snapshot::default();
-    for row in rows.iter().filter_map(lock_row) {
+    for row in by_holders(rows) {
         snapshot.add(&row.info.resource, row.claim, row.info.lock_id.is_none());
     }
     snapshot
 }
 
+/// The names of the waits of a holder in [`snapshot`], or `None` if its name identifies them.
+pub(super) fn waits_of<'a>(rows: &'a [Row], holder: &RequesterId) -> Option<Vec<&'a str>> {
+    let name = name_of(holder);
+    let named = by_holders(rows).filter(|row| row.info.requester == name);
+    let (own, others): (Vec<_>, Vec<_>) = named.partition(|row| row.claim.requester == *holder);
+    (!others.is_empty()).then(|| own.iter().map(|row| row.wait).collect())
+}
+
+fn wait_for(rows: &[Row]) -> WaitForGraph {
+    let mut graph = WaitForGraph::new();
+    for (waiter, blockers) in snapshot(rows).edges() {
+        graph.entry(name_of(&waiter)).or_default().extend(blockers.iter().map(name_of));
+    }
+    for blockers in graph.values_mut() {
+        blockers.sort_unstable();
+        blockers.dedup();
+    }
+    graph
+}
+
 /// Returns `None` for a row that was written by another program.
-fn lock_row(row: &Row) -> Option<LockRow> {
+fn lock_row(row: &Row) -> Option<LockRow<'_>> {
     let resource = ResourceId::new(row.get(0)).ok()?;
     let mode = LockMode::parse(row.get(1))?;
     let requester = RequesterId::new(row.get(2)).ok()?;
@@ -229,7 +274,9 @@ fn lock_row(row: &Row) -> Option<LockRow> {
         expires_at: row.get::<_, Option<SystemTime>>(5).map(timestamp),
         fencing_token: token,
     };
-    Some(LockRow { info, claim })
+    let (wait, knows_owners): (&str, bool) = (row.get(8), row.get(9));
+    let owner = wait.split(['#', '@']).nth(1).filter(|_| knows_owners).and_then(Owner::parse);
+    Some(LockRow { info, claim, wait, owner })
 }
 
 fn with_positions(mut infos: Vec<LockInfo>) -> Vec<LockInfo> {

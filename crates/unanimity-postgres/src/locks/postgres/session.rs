@@ -23,7 +23,7 @@ use super::shared::{Inner, State};
 use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::postgres::NEW_SESSION_ID;
-use crate::db::postgres::migration::{LOCK_FUNCTIONS, PendingAddition, migrate};
+use crate::db::postgres::migration::{LOCK_FUNCTIONS, LOCK_OWNERS, PendingAddition, migrate};
 use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
@@ -53,7 +53,7 @@ const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.loc
 /// Maintains a session until the manager's tasks are stopped, then returns the connection, if any.
 pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
     let mut delays = BACKOFF;
-    let mut functions = PendingAddition::new(&LOCK_FUNCTIONS);
+    let mut functions = [&LOCK_FUNCTIONS, &LOCK_OWNERS].map(PendingAddition::new);
     loop {
         match serve_connection(inner, &mut functions, &mut delays).await {
             Ok(connection) => return Some(connection),
@@ -71,7 +71,7 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
 /// Serves one connection, and returns it when the manager's tasks are stopped.
 async fn serve_connection(
     inner: &Arc<Inner>,
-    functions: &mut PendingAddition,
+    functions: &mut [PendingAddition; 2],
     delays: &mut Delays,
 ) -> Result<Arc<Connection>, QueryError> {
     let (notifications, mut received) = unbounded_channel();
@@ -123,7 +123,7 @@ async fn serve_connection(
 
 async fn set_up(
     inner: &Arc<Inner>,
-    functions: &mut PendingAddition,
+    functions: &mut [PendingAddition; 2],
     connection: &Connection,
 ) -> Result<(), QueryError> {
     let answer = migrate(&connection.client, &inner.server.label).await;
@@ -154,12 +154,17 @@ async fn token_space(connection: &Connection) -> Result<String, QueryError> {
 /// installation.
 async fn add_functions(
     inner: &Arc<Inner>,
-    functions: &mut PendingAddition,
+    functions: &mut [PendingAddition; 2],
     connection: &Connection,
 ) -> Result<(), QueryError> {
-    let added = functions.poll(&connection.client, &inner.server.label).await;
-    let has_functions = added.map_err(|error| QueryError::Unavailable(error.to_string()))?;
+    let (client, label) = (&connection.client, &inner.server.label);
+    let unavailable = |error: DbError| QueryError::Unavailable(error.to_string());
+    let [functions, owners] = functions;
+    let has_functions = functions.poll(client, label).await.map_err(unavailable)?;
     inner.has_functions.store(has_functions, Ordering::Relaxed);
+    if has_functions {
+        owners.poll(client, label).await.map_err(unavailable)?;
+    }
     Ok(())
 }
 

@@ -245,7 +245,7 @@ impl Inner {
                 Command::Release(release) => {
                     self.step(|it| it.client.forget(&release.lock_id, &release.requester));
                 }
-                Command::Query(Query { kind: QueryKind::ReleaseAll(requester, _), .. }) => {
+                Command::Query(Query { kind: QueryKind::ReleaseAll(requester, ..), .. }) => {
                     self.forget_released(requester, &HashSet::new());
                 }
                 _ => {}

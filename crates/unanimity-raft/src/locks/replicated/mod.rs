@@ -31,7 +31,7 @@ use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
     Acquired, Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
-    LockRequest, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
+    LockRequest, Owner, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
 };
 use crate::base::reply::Reply;
 use crate::base::tasks::SpawnBoxed;
@@ -206,9 +206,13 @@ impl LockManager for ReplicatedLockManager {
         });
     }
 
-    fn release_orphaned(&self, requester: &RequesterId) {
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
         let listeners = self.shared.driver().listeners();
-        let journals: BTreeSet<_> = listeners.iter().filter_map(|it| it.journal()).collect();
+        let journals: BTreeSet<_> = listeners
+            .iter()
+            .filter_map(|it| it.journal())
+            .filter(|it| Owner::of_journal(it) == owner)
+            .collect();
         let orphaned: Vec<_> = journals.iter().flat_map(|it| self.shared.orphaned(it)).collect();
         let own = orphaned.into_iter().filter(|(holder, _)| holder == requester);
         self.shared

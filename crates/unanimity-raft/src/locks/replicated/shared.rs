@@ -32,7 +32,7 @@ use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
 use crate::protocol::lock_client::{self, Claim, EndReason, Stage, Timeouts, Validity, Verdict};
-use crate::protocol::replica::{Answer, Command};
+use crate::protocol::replica::{Answer, Command, Rules};
 
 pub(super) const SESSION_ENDED: &str =
     "this process was unreachable for too long, and its session expired";
@@ -178,6 +178,7 @@ impl Shared {
             is_protected: request.is_protected,
             coordination: request.coordination,
             journal: request.journal,
+            owner: request.owner,
         };
         self.step(|state| {
             let deferred_at = state.client.has_stale(&first.requester).then(|| self.now());
@@ -186,6 +187,16 @@ impl Shared {
         });
         self.driver.wake_timer();
         id
+    }
+
+    /// The leader would propose this shortly anyway, but a request's owner needs it now.
+    fn upgrade_for(&self, request: &Command) -> Option<Command> {
+        let (rules, mut applied) = (self.log.rules(), Rules::LATEST);
+        if matches!(request, Command::Acquire { owner: Some(_), .. }) && rules >= Rules::LOCK_OWNERS
+        {
+            self.log.read_local(&mut |replica| applied = replica.rules());
+        }
+        (applied < Rules::LOCK_OWNERS).then_some(Command::Upgrade { rules })
     }
 
     /// Proposes a request once. If its response is lost, it is cancelled.
@@ -201,11 +212,14 @@ impl Shared {
         state.client.sent(id);
         drop(state);
         let itself = self.itself.clone();
-        self.propose(vec![command], move |answers, sent| {
-            if let Some(shared) = itself.upgrade() {
-                shared.answered(id, answers, sent);
-            }
-        });
+        self.propose(
+            self.upgrade_for(&command).into_iter().chain([command]).collect(),
+            move |answers, sent| {
+                if let Some(shared) = itself.upgrade() {
+                    shared.answered(id, answers, sent);
+                }
+            },
+        );
     }
 
     fn answered(&self, id: WaitId, answers: Result<Vec<Answer>, ClusterError>, sent: Timestamp) {

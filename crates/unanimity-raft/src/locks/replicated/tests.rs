@@ -102,6 +102,7 @@ fn lock_request(resource: &str, who: &str, timeout: Option<Duration>) -> LockReq
         is_protected: false,
         coordination: None,
         journal: None,
+        owner: None,
     }
 }
 

@@ -143,7 +143,12 @@ impl Acquisition {
         let node = |at: &usize| {
             let request = &self.requests[*at];
             let details = Details::of(request, now, shared.owner.clone(), session_timeout);
-            LockNode::new(shared.sessions.server.clone(), details, request.mode, shared.next_tag())
+            LockNode::new(
+                shared.sessions.server.clone(),
+                details,
+                request.mode,
+                shared.next_tag(request.owner),
+            )
         };
         let nodes: Vec<LockNode> = self.order.iter().map(node).collect();
         let mut state = shared.state();

@@ -21,6 +21,7 @@ use crate::base::clock;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
 use crate::model::lock::{Deadlock, LockError};
+use crate::protocol::lock_table::owners::{by_names, name_of};
 
 use super::session::Session;
 use super::shared::SharedManager;
@@ -66,7 +67,7 @@ async fn detect(shared: &Arc<SharedManager>, session: &Session) -> Result<(), Er
     let before = snapshot::edges(&snapshots);
     let snapshots = snapshot::read_deadlock_candidates(session, server).await?;
     for deadlock in victims(shared, &snapshots, Some(&before)) {
-        refuse(shared, &snapshots, deadlock);
+        refuse(shared, &snapshots, &deadlock);
     }
     Ok(())
 }
@@ -79,17 +80,20 @@ fn victims(
 ) -> Vec<Deadlock> {
     let now = clock::now();
     let cycles = snapshot::graph(snapshots, confirmed).resolve().into_iter();
-    let is_here =
-        |deadlock: &Deadlock| !shared.waits_of(&deadlock.victim, &deadlock.resource).is_empty();
+    let is_here = |deadlock: &Deadlock| {
+        !shared.waits_of(&name_of(&deadlock.victim), &deadlock.resource).is_empty()
+    };
     cycles.filter_map(|cycle| cycle.deadlock(now)).filter(is_here).collect()
 }
 
-fn refuse(shared: &SharedManager, snapshots: &[QueueSnapshot], deadlock: Deadlock) {
+fn refuse(shared: &SharedManager, snapshots: &[QueueSnapshot], between_holders: &Deadlock) {
+    let waiting = snapshot::waiting_tags(snapshots, &between_holders.victim);
+    let deadlock = by_names(between_holders);
     let waits = shared.waits_of(&deadlock.victim, &deadlock.resource);
     let mut is_refused = false;
     for (wait, tag) in waits {
         // A request that started after the snapshot is not part of this cycle.
-        if snapshot::is_waiting(snapshots, &deadlock.victim, &tag) {
+        if waiting.contains(tag.as_str()) {
             let error = LockError::Deadlock(Box::new(deadlock.clone()));
             is_refused |= shared.state().wire.cancel(wait, error);
         }

@@ -12,17 +12,19 @@ use std::time::Duration;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteError, MultiWriteResult};
 
 use super::path::{
-    ChildName, SEQUENCE_EXHAUSTED, SEQUENCE_LAST, container_name, persistent_tag, requester_hash,
+    ChildName, SEQUENCE_EXHAUSTED, SEQUENCE_LAST, container_name, owner_in, persistent_tag,
+    requester_hash,
 };
 use super::queue::{Queue, UpgradeMove};
 use crate::model::lock::{LockMode, ResourceId};
+use crate::protocol::lock_table::owners::are_rivals;
 
 use super::node_data::Details;
 use super::options::Server;
 use super::session::{ErrorKind, QueueReader, Room, Session};
 
 /// An upper bound on the length of a node's name, with the overhead of its operation.
-const NAME_BYTES: usize = 100;
+const NAME_BYTES: usize = 117;
 
 /// Why an attempt ended without a grant.
 #[derive(Debug)]
@@ -153,8 +155,8 @@ impl LockNode {
             // A requester that already has a node in the container cannot wait for it to become
             // empty.
             let mut ahead = self.queue.entries()[..index].iter();
-            let is_reentrant = entry.name.before.is_some()
-                || ahead.any(|other| other.name.requester_hash == entry.name.requester_hash);
+            let is_reentrant =
+                entry.name.before.is_some() || ahead.any(|other| other.holder() == entry.holder());
             if sequence > SEQUENCE_LAST || !is_reentrant {
                 session.containers.mark_exhausted(&self.container);
                 return Err(AttemptError::Retry);
@@ -254,6 +256,7 @@ impl LockNode {
     pub(super) fn earlier_companions(&self) -> Vec<String> {
         let is_earlier = |(index, name): &(usize, &ChildName)| {
             name.requester_hash == self.requester_hash
+                && !are_rivals(owner_in(&self.tag), name.owner())
                 && name.companion_of().is_some_and(|tag| tag != self.tag)
                 && (self.details.is_protected || self.queue.is_orphaned(*index))
         };

@@ -49,6 +49,7 @@ use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
 };
 use crate::protocol::lock_client::Standing;
+use crate::protocol::lock_table::owners::are_rivals;
 
 use self::acquisition::Acquisition;
 use self::node_data::{Details, as_millis_u64};
@@ -63,7 +64,7 @@ use super::client::{NO_WAIT, Wire};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownGuard, ShutdownSignal};
 use super::{
-    Acquired, LockListener, LockManager, LockReply, LockRequest, Terms, WaitForGraph, WaitId,
+    Acquired, LockListener, LockManager, LockReply, LockRequest, Owner, Terms, WaitForGraph, WaitId,
 };
 
 /// The timeout for lock queries.
@@ -291,6 +292,34 @@ impl SingleLocks for SingleLockClient {
     }
 }
 
+impl ZooKeeperLockManager {
+    /// Releases a requester's locks and ends its waits, except those of the owner's namesakes.
+    fn release_by_name(
+        &self,
+        requester: &RequesterId,
+        owner: Option<Owner>,
+        reply: LockReply<usize>,
+    ) {
+        let is_own = |request: &LockRequest| !are_rivals(owner, request.owner);
+        let held: Vec<_> = self.shared.step(|state| {
+            for wait in state.client.waits_of(requester) {
+                if state.client.wait(wait).is_some_and(|wait| is_own(&wait.request)) {
+                    state.wire.cancel(wait, LockError::Cancelled);
+                }
+            }
+            let mut locks = state.client.locks_of(requester);
+            locks.retain(|id| state.client.lock(id).is_some_and(|held| is_own(&held.request)));
+            locks.iter().filter_map(|id| shared::take(state, id, requester)).collect()
+        });
+        self.shared.release_orphaned(requester, owner);
+        let release = self.shared.release(held);
+        self.shared.start(async move {
+            let released: Result<Vec<bool>, LockError> = release.await.into_iter().collect();
+            reply.send(released.map(|all| all.len()));
+        });
+    }
+}
+
 impl LockManager for ZooKeeperLockManager {
     fn is_shared(&self) -> bool {
         true
@@ -341,23 +370,15 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        let held: Vec<_> = self.shared.step(|state| {
-            for wait in state.client.waits_of(requester) {
-                state.wire.cancel(wait, LockError::Cancelled);
-            }
-            let locks = state.client.locks_of(requester);
-            locks.iter().filter_map(|id| shared::take(state, id, requester)).collect()
-        });
-        self.shared.release_orphaned(requester);
-        let release = self.shared.release(held);
-        self.shared.start(async move {
-            let released: Result<Vec<bool>, LockError> = release.await.into_iter().collect();
-            reply.send(released.map(|all| all.len()));
-        });
+        self.release_by_name(requester, None, reply);
     }
 
-    fn release_orphaned(&self, requester: &RequesterId) {
-        self.shared.release_orphaned(requester);
+    fn release_all_of(&self, requester: &RequesterId, owner: Owner, reply: LockReply<usize>) {
+        self.release_by_name(requester, Some(owner), reply);
+    }
+
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
+        self.shared.release_orphaned(requester, Some(owner));
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {

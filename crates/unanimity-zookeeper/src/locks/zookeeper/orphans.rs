@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use zookeeper_client::Error;
 
 use super::node_data::{Details, Owner};
-use super::path::INSTANCE_DIGITS;
+use super::path::{ChildName, INSTANCE_DIGITS};
 use super::queue::Queue;
 use super::session::Session;
 use super::shared::SharedManager;
@@ -22,7 +22,8 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::Wire;
 use crate::model::ids::ClusterId;
-use crate::model::lock::RequesterId;
+use crate::model::lock::{Owner as LockOwner, RequesterId};
+use crate::protocol::lock_table::owners::are_rivals;
 
 #[derive(Default)]
 pub(super) struct Orphans {
@@ -52,10 +53,21 @@ impl SharedManager {
         }
     }
 
-    /// Deletes the companions that other sessions have left to a requester.
-    pub(super) fn release_orphaned(&self, requester: &RequesterId) {
-        let Some(paths) = lock(&self.orphans.companions).remove(requester) else { return };
-        self.delete_companions(paths.into_iter().collect());
+    /// Deletes the companions that other sessions have left to a requester, except those of another
+    /// journal than `owner`.
+    pub(super) fn release_orphaned(&self, requester: &RequesterId, owner: Option<LockOwner>) {
+        let mut companions = lock(&self.orphans.companions);
+        let Some(paths) = companions.remove(requester) else { return };
+        let is_own = |path: &String| {
+            let name = path.rsplit('/').next().and_then(ChildName::parse);
+            !are_rivals(owner, name.and_then(|name| name.owner()))
+        };
+        let (own, others): (HashSet<_>, HashSet<_>) = paths.into_iter().partition(is_own);
+        if !others.is_empty() {
+            companions.insert(requester.clone(), others);
+        }
+        drop(companions);
+        self.delete_companions(own.into_iter().collect());
         // Their process may have exited, and still have its ephemeral nodes.
         self.orphans.audit_due.notify_one();
     }

@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 
 use crate::model::ids::hex;
-use crate::model::lock::{LockMode, RequesterId, ResourceId};
+use crate::model::lock::{LockMode, Owner, RequesterId, ResourceId};
 
 /// The maximum length of a container name that spells out the resource.
 const READABLE_MAX: usize = 200;
@@ -74,12 +74,18 @@ fn escape(text: &str) -> String {
 
 /// A tag begins with this many digits that identify its lock manager.
 pub(super) const INSTANCE_DIGITS: usize = 16;
-/// The tag suffix of a persistent node, which outlives its session. Other tags are hexadecimal.
+/// The tag suffix of a persistent node, which outlives its session. Other tags end in a digit.
 const PERSISTENT_SUFFIX: char = 'k';
 
 /// The tag of the persistent companion of the node with this tag.
 pub(super) fn persistent_tag(tag: &str) -> String {
     format!("{tag}{PERSISTENT_SUFFIX}")
+}
+
+/// The owner at the end of a tag. Earlier releases write none, and ignore it.
+pub(super) fn owner_in(tag: &str) -> Option<Owner> {
+    let tag = tag.trim_end_matches(PERSISTENT_SUFFIX);
+    Owner::parse(&tag[tag.find(['o', 'j'])?..])
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +113,10 @@ impl ChildName {
     ) -> String {
         let position = before.map(|before| format!("u{before}")).unwrap_or_default();
         format!("{}{position}-{requester_hash}-{tag}-", mode_letters(mode))
+    }
+
+    pub(super) fn owner(&self) -> Option<Owner> {
+        owner_in(&self.tag)
     }
 
     /// For a persistent companion, the tag of its ephemeral node.

@@ -17,6 +17,7 @@
 //! its `nodes_to_watch` exist, so watching those is sufficient.
 
 use crate::model::lock::LockMode;
+use crate::protocol::lock_table::owners::Namesakes;
 
 use super::path::ChildName;
 
@@ -24,6 +25,8 @@ use super::path::ChildName;
 pub(super) struct QueueEntry {
     pub(super) name: ChildName,
     pub(super) child: String,
+    /// Distinguishes the holders with this requester's name (see `protocol/lock_table/owners.rs`).
+    namesake: usize,
     /// The entry's position (see [`Queue::rank`]).
     rank: Rank,
     /// Two nodes, one of which must leave before this node can be granted: the nearest node at or
@@ -31,6 +34,16 @@ pub(super) struct QueueEntry {
     waits_for: Option<(usize, usize)>,
     /// The first waiting node behind this one that conflicts with it.
     first_blocked: Option<usize>,
+}
+
+/// The hash of a requester's name, and its number among those with that name.
+type Holder<'a> = (&'a str, usize);
+
+impl QueueEntry {
+    /// Identifies the entry's requester within its queue.
+    pub(super) fn holder(&self) -> Holder<'_> {
+        (&self.name.requester_hash, self.namesake)
+    }
 }
 
 /// The sort key of an entry: the sequence number at which it is placed, then upgrades first, then
@@ -64,7 +77,8 @@ impl Queue {
         let entry = |child: String| {
             let name = ChildName::parse(&child)?;
             let (waits_for, first_blocked) = (None, None);
-            Some(QueueEntry { name, child, rank: Rank::default(), waits_for, first_blocked })
+            let (namesake, rank) = (0, Rank::default());
+            Some(QueueEntry { name, child, namesake, rank, waits_for, first_blocked })
         };
         let entries: Vec<QueueEntry> = children.into_iter().filter_map(entry).collect();
         let first = first_sequence(&entries);
@@ -73,6 +87,10 @@ impl Queue {
             queue.entries[at].rank = queue.rank(&queue.entries[at].name);
         }
         queue.entries.sort_by_key(|entry| entry.rank);
+        let mut namesakes = Namesakes::default();
+        for entry in &mut queue.entries {
+            entry.namesake = namesakes.number_of(&entry.name.requester_hash, entry.name.owner());
+        }
         queue.granted = find_conflicts(&mut queue.entries);
         queue
     }
@@ -131,12 +149,13 @@ impl Queue {
         let held = earlier.entries[..earlier.granted].iter().rev();
         let mut holders = held
             .filter(|it| it.name.mode == mode && self.index_of(&it.child).is_some())
-            .map(|it| &it.name.requester_hash);
+            .map(QueueEntry::holder);
         holders.next().is_some_and(|first| holders.any(|other| other != first))
     }
 
     fn conflicts(&self, index: usize, with: usize) -> bool {
-        conflict(&self.entries[index].name, &self.entries[with].name)
+        let (one, other) = (&self.entries[index], &self.entries[with]);
+        one.holder() != other.holder() && !one.name.mode.is_compatible_with(other.name.mode)
     }
 
     /// The entries that block the one at `index`: earlier entries that conflict with it, or with
@@ -175,8 +194,8 @@ impl Queue {
 
     /// The first granted entry of this entry's requester.
     fn own_lock(&self, index: usize) -> Option<usize> {
-        let own = &self.entries[index].name.requester_hash;
-        self.entries[..self.granted].iter().position(|it| it.name.requester_hash == *own)
+        let own = self.entries[index].holder();
+        self.entries[..self.granted].iter().position(|it| it.holder() == own)
     }
 
     /// Whether this entry has moved ahead, but its requester no longer holds a lock.
@@ -186,30 +205,30 @@ impl Queue {
 
     /// The first entry with the requester and the mode of this one, unless it is this one.
     pub(super) fn repeated(&self, index: usize) -> Option<usize> {
-        let own = &self.entries[index].name;
+        let own = &self.entries[index];
         self.entries[..index]
             .iter()
-            .position(|it| it.name.mode == own.mode && it.name.requester_hash == own.requester_hash)
+            .position(|it| it.name.mode == own.name.mode && it.holder() == own.holder())
     }
 
     /// Whether the entry at `index` is likely to be granted when the node that it watches leaves.
     /// An exclusive node usually leaves as the only holder.
     pub(super) fn is_next(&self, index: usize) -> bool {
         self.entries[index].waits_for.is_none_or(|(_, ahead)| {
-            let watched = &self.entries[ahead].name;
+            let watched = &self.entries[ahead];
             let mut before = self.entries[..ahead].iter();
-            watched.mode == LockMode::Exclusive
-                || before.all(|it| it.name.requester_hash == watched.requester_hash)
+            watched.name.mode == LockMode::Exclusive
+                || before.all(|it| it.holder() == watched.holder())
         })
     }
 
     /// The move for the entry at `index`, if its requester already holds a lock and another
     /// requester is waiting ahead of it.
     pub(super) fn upgrade_move(&self, index: usize) -> Option<UpgradeMove> {
-        let own = &self.entries[index].name;
-        let is_own = |entry: &QueueEntry| entry.name.requester_hash == own.requester_hash;
+        let own = &self.entries[index];
+        let is_own = |entry: &QueueEntry| entry.holder() == own.holder();
         let first = self.granted;
-        if own.before.is_some() || self.own_lock(index).is_none() || index <= first {
+        if own.name.before.is_some() || self.own_lock(index).is_none() || index <= first {
             return None;
         }
         if self.entries[first..index].iter().all(is_own) {
@@ -228,10 +247,6 @@ impl Queue {
             guard: child(guard),
         })
     }
-}
-
-fn conflict(one: &ChildName, other: &ChildName) -> bool {
-    one.requester_hash != other.requester_hash && !one.mode.is_compatible_with(other.mode)
 }
 
 /// The lowest sequence number. If the counter may have wrapped around, this is the number after the
@@ -254,38 +269,38 @@ fn first_sequence(entries: &[QueueEntry]) -> u32 {
 /// requester does not conflict with itself.
 #[derive(Clone, Copy, Default)]
 struct LastOfMode<'a> {
-    last: Option<(usize, &'a str)>,
+    last: Option<(usize, Holder<'a>)>,
     /// The last entry whose requester differs from that of `last`.
     other: Option<usize>,
 }
 
 impl<'a> LastOfMode<'a> {
-    fn record(&mut self, at: usize, requester_hash: &'a str) {
+    fn record(&mut self, at: usize, holder: Holder<'a>) {
         if let Some((before, whose)) = self.last
-            && whose != requester_hash
+            && whose != holder
         {
             self.other = Some(before);
         }
-        self.last = Some((at, requester_hash));
+        self.last = Some((at, holder));
     }
 
-    fn of_other_requester(&self, requester_hash: &str) -> Option<usize> {
+    fn of_other_requester(&self, holder: Holder<'_>) -> Option<usize> {
         let (at, whose) = self.last?;
-        if whose == requester_hash { self.other } else { Some(at) }
+        if whose == holder { self.other } else { Some(at) }
     }
 }
 
 /// The last entries seen in each mode during a pass.
 type LastByMode<'a> = [LastOfMode<'a>; LockMode::ALL.len()];
 
-/// The last entry of each mode that conflicts with `name`.
+/// The last entry of each mode that conflicts with `entry`.
 fn last_conflicting(
     last_by_mode: &LastByMode<'_>,
-    name: &ChildName,
+    entry: &QueueEntry,
 ) -> impl Iterator<Item = usize> {
     let others = LockMode::ALL.into_iter().zip(last_by_mode);
-    let last_conflicting = others.filter(|(mode, _)| !mode.is_compatible_with(name.mode));
-    last_conflicting.filter_map(|(_, latest)| latest.of_other_requester(&name.requester_hash))
+    let last_conflicting = others.filter(|(mode, _)| !mode.is_compatible_with(entry.name.mode));
+    last_conflicting.filter_map(|(_, latest)| latest.of_other_requester(entry.holder()))
 }
 
 /// Computes the conflicts of all entries. Returns the number of granted entries.
@@ -294,18 +309,18 @@ fn find_conflicts(entries: &mut [QueueEntry]) -> usize {
     let mut last_by_mode = LastByMode::default();
     let mut last = None;
     for (at, entry) in entries.iter().enumerate() {
-        let nearest = last_conflicting(&last_by_mode, &entry.name).max();
+        let nearest = last_conflicting(&last_by_mode, entry).max();
         last = nearest.map(|ahead| (at, ahead)).or(last);
         waits_for.push(last);
-        last_by_mode[entry.name.mode as usize].record(at, &entry.name.requester_hash);
+        last_by_mode[entry.name.mode as usize].record(at, entry.holder());
     }
     let granted = waits_for.iter().position(Option::is_some).unwrap_or(entries.len());
     let mut first_blocked = vec![None; entries.len()];
     let mut last_by_mode = LastByMode::default();
     for (at, entry) in entries.iter().enumerate().rev() {
-        first_blocked[at] = last_conflicting(&last_by_mode, &entry.name).min();
+        first_blocked[at] = last_conflicting(&last_by_mode, entry).min();
         if at >= granted {
-            last_by_mode[entry.name.mode as usize].record(at, &entry.name.requester_hash);
+            last_by_mode[entry.name.mode as usize].record(at, entry.holder());
         }
     }
     for ((entry, waits_for), first_blocked) in entries.iter_mut().zip(waits_for).zip(first_blocked)

@@ -272,3 +272,7 @@ mod long {
         assert!(histories > 10_000, "{histories}");
     }
 }
+
+fn conflict(one: &ChildName, other: &ChildName) -> bool {
+    one.requester_hash != other.requester_hash && !one.mode.is_compatible_with(other.mode)
+}

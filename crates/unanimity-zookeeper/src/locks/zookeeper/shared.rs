@@ -22,7 +22,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::{Driver, State, Wire, run_timer};
 use crate::locks::{Acquired, WaitId};
-use crate::model::lock::{Grant, LockError, LockId, RequesterId, ResourceId};
+use crate::model::lock::{Grant, LockError, LockId, Owner as LockOwner, RequesterId, ResourceId};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_client::{Command, Standing, Timeouts, Validity, Verdict};
 
@@ -117,8 +117,9 @@ impl SharedManager {
         Ok(())
     }
 
-    pub(super) fn next_tag(&self) -> String {
-        format!("{}{:x}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
+    pub(super) fn next_tag(&self, owner: Option<LockOwner>) -> String {
+        let owner = owner.map(|it| it.to_string()).unwrap_or_default();
+        format!("{}{:x}{owner}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Starts the timer on first use.

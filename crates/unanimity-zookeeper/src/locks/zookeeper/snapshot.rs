@@ -18,6 +18,7 @@ use crate::locks::WaitForGraph;
 use crate::model::lock::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
 use crate::protocol::claim::Claim;
 use crate::protocol::deadlock::{WaitGraph, blockers_per_waiter};
+use crate::protocol::lock_table::owners::Namesakes;
 
 use super::node_data::{Details, times, token_of};
 use super::options::Server;
@@ -244,10 +245,16 @@ impl QueueSnapshot {
         })
     }
 
-    fn claim(&self, index: usize) -> Option<Claim> {
+    /// The requester of an entry whose data is known, told apart from others with its name.
+    fn holder(&self, index: usize, namesakes: &mut Namesakes) -> Option<RequesterId> {
+        let owner = self.queue.entries()[index].name.owner();
+        Some(namesakes.holder_of(&self.details.get(&index)?.0.requester, owner))
+    }
+
+    fn claim(&self, index: usize, namesakes: &mut Namesakes) -> Option<Claim> {
         let (details, _) = self.details.get(&index)?;
         Some(Claim {
-            requester: details.requester.clone(),
+            requester: self.holder(index, namesakes)?,
             // `queue` has already found the conflicts, so any two conflicting modes will do.
             mode: LockMode::Exclusive,
             working_since: details.working_since,
@@ -281,16 +288,29 @@ pub(super) fn edges(snapshots: &[QueueSnapshot]) -> BTreeSet<Edge> {
     snapshots.iter().flat_map(of).collect()
 }
 
-/// Builds the wait-for graph of a snapshot, restricted to the edges in `confirmed` if given.
+/// Numbers the holders that have the same name, in the same way for every use of these snapshots.
+fn namesakes_in(snapshots: &[QueueSnapshot]) -> Namesakes {
+    let mut namesakes = Namesakes::default();
+    for snapshot in snapshots {
+        for at in snapshot.details.keys() {
+            snapshot.holder(*at, &mut namesakes);
+        }
+    }
+    namesakes
+}
+
+/// Builds the wait-for graph of the holders, restricted to the edges in `confirmed` if given.
 pub(super) fn graph(snapshots: &[QueueSnapshot], confirmed: Option<&BTreeSet<Edge>>) -> WaitGraph {
-    let mut graph = WaitGraph::default();
+    let (mut graph, mut namesakes) = (WaitGraph::default(), namesakes_in(snapshots));
     for snapshot in snapshots {
         for (waiter, blocker) in snapshot.pairs() {
             let is_confirmed =
                 confirmed.is_none_or(|edges| edges.contains(&snapshot.edge(waiter, blocker)));
-            if let (true, Some(ahead), Some(behind)) =
-                (is_confirmed, snapshot.claim(blocker), snapshot.claim(waiter))
-            {
+            if let (true, Some(ahead), Some(behind)) = (
+                is_confirmed,
+                snapshot.claim(blocker, &mut namesakes),
+                snapshot.claim(waiter, &mut namesakes),
+            ) {
                 graph.add_resource(&snapshot.resource, &[ahead, behind]);
             }
         }
@@ -308,9 +328,10 @@ pub(super) fn wait_for(snapshots: &[QueueSnapshot]) -> WaitForGraph {
         for waiter in snapshot.queue.granted()..snapshot.queue.entries().len() {
             let Some((details, _)) = snapshot.details.get(&waiter) else { continue };
             let blockers = snapshot.queue.blockers(waiter).take(blockers_max);
-            let names =
-                blockers.filter_map(|at| Some(snapshot.details.get(&at)?.0.requester.clone()));
-            let others: Vec<_> = names.filter(|name| *name != details.requester).collect();
+            let entries = snapshot.queue.entries();
+            let others = blockers.filter(|at| entries[*at].holder() != entries[waiter].holder());
+            let name = |at| Some(snapshot.details.get(&at)?.0.requester.clone());
+            let others: Vec<_> = others.filter_map(name).collect();
             if !others.is_empty() {
                 graph.entry(details.requester.clone()).or_default().extend(others);
             }
@@ -320,12 +341,18 @@ pub(super) fn wait_for(snapshots: &[QueueSnapshot]) -> WaitForGraph {
     graph.into_iter().map(listed).collect()
 }
 
-/// Whether this requester's node with this tag is waiting in any of the snapshots.
-pub(super) fn is_waiting(snapshots: &[QueueSnapshot], requester: &RequesterId, tag: &str) -> bool {
-    snapshots.iter().any(|snapshot| {
-        let mut waiters = snapshot.details.range(snapshot.queue.granted()..);
-        waiters.any(|(at, (details, _))| {
-            snapshot.queue.entries()[*at].name.tag == tag && details.requester == *requester
-        })
-    })
+/// The tags of the nodes with which a holder of [`graph`] is waiting.
+pub(super) fn waiting_tags<'a>(
+    snapshots: &'a [QueueSnapshot],
+    holder: &RequesterId,
+) -> HashSet<&'a str> {
+    let (mut tags, mut namesakes) = (HashSet::new(), namesakes_in(snapshots));
+    for snapshot in snapshots {
+        for (at, _) in snapshot.details.range(snapshot.queue.granted()..) {
+            if snapshot.holder(*at, &mut namesakes).as_ref() == Some(holder) {
+                tags.insert(snapshot.queue.entries()[*at].name.tag.as_str());
+            }
+        }
+    }
+    tags
 }

@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 8 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 9 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);
@@ -41,9 +41,18 @@ LANGUAGE sql IMMUTABLE AS $$
     END
 $$;
 
+-- Whether two claims with one requester's name belong to different callers, or different journals.
+-- The name of a wait has its owner after a `#`. The rule is in `protocol/lock_table/owners.rs`.
+CREATE OR REPLACE FUNCTION unanimity_lock_rivals(one text, other text) RETURNS boolean
+LANGUAGE sql IMMUTABLE AS $$
+    SELECT left(split_part(one, '#', 2), 1) = left(split_part(other, '#', 2), 1)
+        AND left(split_part(one, '#', 2), 17) <> left(split_part(other, '#', 2), 17)
+$$;
+
 -- Whether a holder or a request ahead blocks a request.
 CREATE OR REPLACE FUNCTION unanimity_lock_is_blocked(
-    p_resource text, p_requester text, p_mode text, p_ahead_requesters text[], p_ahead_modes text[]
+    p_resource text, p_requester text, p_wait text, p_mode text, p_ahead_requesters text[],
+    p_ahead_waits text[], p_ahead_modes text[]
 ) RETURNS boolean
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -54,27 +63,32 @@ BEGIN
     IF EXISTS (
         SELECT FROM unnest(conflicts) AS c(mode) WHERE EXISTS (
             SELECT FROM distributed_locks d WHERE d.resource_id = p_resource
-            AND d.lock_type = c.mode AND d.holder_id <> p_requester OFFSET 0
+            AND d.lock_type = c.mode
+            AND (d.holder_id <> p_requester OR unanimity_lock_rivals(d.wait_id, p_wait)) OFFSET 0
         )
     ) THEN
         RETURN true;
     END IF;
     RETURN cardinality(p_ahead_modes) > 0 AND EXISTS (
-        SELECT FROM unnest(p_ahead_requesters, p_ahead_modes) AS a(requester, mode)
-        WHERE a.requester <> p_requester AND a.mode = ANY (conflicts)
+        SELECT FROM unnest(p_ahead_requesters, p_ahead_waits, p_ahead_modes)
+            AS a(requester, wait, mode)
+        WHERE (a.requester <> p_requester OR unanimity_lock_rivals(a.wait, p_wait))
+        AND a.mode = ANY (conflicts)
         AND NOT EXISTS (
             SELECT FROM distributed_locks o WHERE o.holder_id = p_requester
             AND o.resource_id = p_resource AND unanimity_lock_conflict(o.lock_type, a.mode)
+            AND NOT unanimity_lock_rivals(o.wait_id, p_wait)
         )
     );
 END $$;
 
 -- Turns the waits of a requester into upgrades once it holds a lock on the same resource.
-CREATE OR REPLACE FUNCTION unanimity_lock_upgrade(p_resource text, p_requester text) RETURNS void
+CREATE OR REPLACE FUNCTION unanimity_lock_upgrade(p_resource text, p_requester text, p_wait text)
+RETURNS void
 LANGUAGE sql AS $$
     UPDATE lock_wait_queue q SET position_in_queue = position_in_queue - 4611686018427387904
         WHERE q.requester_id = p_requester AND q.resource_id = p_resource
-        AND q.position_in_queue > 0
+        AND q.position_in_queue > 0 AND NOT unanimity_lock_rivals(q.wait_id, p_wait)
 $$;
 
 -- Grants all requests of a resource's queue that can be granted. Returns those of p_session, and
@@ -87,6 +101,7 @@ DECLARE
     holder text;
     is_again boolean := true;
     ahead_requesters text[];
+    ahead_waits text[];
     ahead_modes text[];
     has_more boolean;
 BEGIN
@@ -106,6 +121,7 @@ BEGIN
     WHILE is_again LOOP
         is_again := false;
         ahead_requesters := '{}';
+        ahead_waits := '{}';
         ahead_modes := '{}';
         FOR w IN
             SELECT q.* FROM lock_wait_queue q
@@ -115,19 +131,25 @@ BEGIN
             has_more := EXISTS (
                 SELECT FROM lock_wait_queue o WHERE o.requester_id = w.requester_id
                 AND o.resource_id = p_resource AND o.wait_id <> w.wait_id
+                AND NOT unanimity_lock_rivals(o.wait_id, w.wait_id)
             );
             IF unanimity_lock_is_blocked(
-                p_resource, w.requester_id, w.lock_type, ahead_requesters, ahead_modes
+                p_resource, w.requester_id, w.wait_id, w.lock_type, ahead_requesters, ahead_waits,
+                ahead_modes
             ) THEN
                 -- Only a requester's own requests pass its waiting exclusive request.
                 EXIT WHEN w.lock_type = 'exclusive' AND w.position_in_queue > 0 AND NOT has_more;
                 -- Two requests of a mode block every request that more of them would block.
                 IF (
-                    SELECT count(*) < 2 AND bool_and(a.requester <> w.requester_id) IS NOT FALSE
-                    FROM unnest(ahead_requesters, ahead_modes) AS a(requester, mode)
+                    SELECT count(*) < 2 AND bool_and(
+                        a.requester <> w.requester_id OR unanimity_lock_rivals(a.wait, w.wait_id)
+                    ) IS NOT FALSE
+                    FROM unnest(ahead_requesters, ahead_waits, ahead_modes)
+                        AS a(requester, wait, mode)
                     WHERE a.mode = w.lock_type
                 ) THEN
                     ahead_requesters := ahead_requesters || w.requester_id::text;
+                    ahead_waits := ahead_waits || w.wait_id::text;
                     ahead_modes := ahead_modes || w.lock_type::text;
                 END IF;
                 CONTINUE;
@@ -153,7 +175,7 @@ BEGIN
                 );
             END IF;
             IF has_more THEN
-                PERFORM unanimity_lock_upgrade(p_resource, w.requester_id);
+                PERFORM unanimity_lock_upgrade(p_resource, w.requester_id, w.wait_id);
                 is_again := true;
             END IF;
         END LOOP;
@@ -195,14 +217,19 @@ BEGIN
     is_upgrade := EXISTS (
         SELECT FROM distributed_locks d
         WHERE d.holder_id = p_requester AND d.resource_id = p_resource
+        AND NOT unanimity_lock_rivals(d.wait_id, p_wait)
     );
-    is_blocked := unanimity_lock_is_blocked(p_resource, p_requester, p_mode, '{}', '{}') OR EXISTS (
+    is_blocked := unanimity_lock_is_blocked(
+        p_resource, p_requester, p_wait, p_mode, '{}', '{}', '{}'
+    ) OR EXISTS (
         SELECT FROM lock_wait_queue q WHERE q.resource_id = p_resource AND q.deadlock IS NULL
         AND (NOT is_upgrade OR q.position_in_queue < 0)
-        AND q.requester_id <> p_requester AND unanimity_lock_conflict(q.lock_type, p_mode)
+        AND (q.requester_id <> p_requester OR unanimity_lock_rivals(q.wait_id, p_wait))
+        AND unanimity_lock_conflict(q.lock_type, p_mode)
         AND NOT (is_upgrade AND EXISTS (
             SELECT FROM distributed_locks o WHERE o.holder_id = p_requester
             AND o.resource_id = p_resource AND unanimity_lock_conflict(o.lock_type, q.lock_type)
+            AND NOT unanimity_lock_rivals(o.wait_id, p_wait)
         ))
     );
     id := p_wait;
@@ -216,10 +243,14 @@ BEGIN
                 '9999-12-31 00:00:00+00'),
             at, NULL, p_session, p_wait, token, coalesce(p_since, at), p_protected
         );
-        PERFORM unanimity_lock_upgrade(p_resource, p_requester);
+        PERFORM unanimity_lock_upgrade(p_resource, p_requester, p_wait);
     ELSIF p_timeout_us = 0 THEN
         kind := 'b';
-        told := unanimity_lock_blockers(p_resource, p_requester, p_mode);
+        -- If no other name blocks it, a namesake does.
+        told := coalesce(
+            unanimity_lock_blockers(p_resource, p_requester, p_mode),
+            unanimity_lock_blockers(p_resource, '', p_mode)
+        );
     ELSE
         kind := 'w';
         at := clock_timestamp();
@@ -230,7 +261,7 @@ BEGIN
             p_session, p_lease_us, coalesce(p_since, at), p_protected, NULL
         );
         IF is_upgrade THEN
-            PERFORM unanimity_lock_upgrade(p_resource, p_requester);
+            PERFORM unanimity_lock_upgrade(p_resource, p_requester, p_wait);
         END IF;
     END IF;
     RETURN NEXT;
@@ -378,7 +409,8 @@ BEGIN
                 freed := freed || r.resource;
                 kind := CASE WHEN r.deadlock IS NULL THEN 'c' ELSE 'd' END;
                 told := coalesce(
-                    r.deadlock, unanimity_lock_blockers(r.resource, r.requester_id, r.lock_type)
+                    r.deadlock, unanimity_lock_blockers(r.resource, r.requester_id, r.lock_type),
+                    unanimity_lock_blockers(r.resource, '', r.lock_type)
                 );
             END IF;
             RETURN NEXT;
@@ -467,7 +499,8 @@ LANGUAGE sql AS $$
         SELECT FROM unnest(p_requesters) AS r(name) WHERE EXISTS (
             SELECT FROM distributed_locks d WHERE d.holder_id = r.name AND EXISTS (
                 SELECT FROM lock_wait_queue q WHERE q.resource_id = d.resource_id
-                AND q.requester_id <> r.name AND unanimity_lock_conflict(q.lock_type, d.lock_type)
+                AND (q.requester_id <> r.name OR unanimity_lock_rivals(q.wait_id, d.wait_id))
+                AND unanimity_lock_conflict(q.lock_type, d.lock_type)
             )
         ) OR EXISTS (
             SELECT FROM lock_wait_queue w WHERE w.requester_id = r.name
@@ -482,6 +515,29 @@ LANGUAGE sql AS $$
         )
     )
 $$;
+
+-- Like `unanimity_lock_refuse`, for a victim whose name other requesters have too.
+CREATE OR REPLACE FUNCTION unanimity_lock_refuse_waits(
+    p_session bigint, p_waits text[], p_resource text, p_mark text
+) RETURNS TABLE (kind text, id text, token bigint, at timestamptz, told text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    r record;
+BEGIN
+    PERFORM unanimity_lock_serialise(ARRAY[p_resource]);
+    FOR r IN
+        UPDATE lock_wait_queue q SET deadlock = p_mark
+        WHERE q.wait_id = ANY (p_waits) AND q.resource_id = p_resource AND q.deadlock IS NULL
+        RETURNING q.wait_id, q.session_id
+    LOOP
+        PERFORM pg_notify('unanimity_lock_' || r.session_id, 'deadlock ' || r.wait_id);
+        kind := 'd';
+        id := r.wait_id;
+        RETURN NEXT;
+    END LOOP;
+    RETURN QUERY SELECT 'g', g.wait, g.token, g.at, NULL
+        FROM unanimity_lock_grant(p_resource, p_session) g;
+END $$;
 
 -- Removes from these resources what is over: by its lease, or with its session. What a session
 -- locked for a coordination of a journal, which the name of the wait shows, goes to session 0.

@@ -1,0 +1,163 @@
+//! The keys that an operation names, as text. Locks, the order of changes, consistent reads and
+//! lock blocks all use these names.
+//!
+//! Invariant: a key has the same text in every process and release, and after a round trip through
+//! the journal. Different keys may share a text, which only makes them wait for each other.
+
+use std::borrow::Cow;
+
+use super::ids::hex;
+use super::value::Value;
+
+/// The field of a map that stands for the result of an earlier step.
+pub const RESULT_REFERENCE: &str = "$result";
+
+/// The `resource` and the `key` of an operation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Keys<'a> {
+    resource: Option<Cow<'a, str>>,
+    key: Option<Cow<'a, str>>,
+    replaces_key: bool,
+}
+
+impl<'a> Keys<'a> {
+    /// Reads the fields of an operation or a compensation.
+    pub fn of(body: &'a Value) -> Self {
+        Self::from_fields(body.entry("resource"), body.entry("key"))
+    }
+
+    /// Reads the values of the two fields.
+    pub fn from_fields(resource: Option<&'a Value>, key: Option<&'a Value>) -> Self {
+        // Earlier releases locked the key if the resource was not a string.
+        let replaces_key = resource.is_some_and(|it| it.plain().as_text().is_some());
+        let (resource, key) = (resource.and_then(key_text), key.and_then(key_text));
+        let key = key.filter(|key| resource.as_ref() != Some(key));
+        Self { resource, key, replaces_key }
+    }
+
+    /// Whether the operation names no key.
+    pub fn is_empty(&self) -> bool {
+        self.resource.is_none() && self.key.is_none()
+    }
+
+    /// Whether the lock of the resource stands for those of the keys.
+    pub fn replaces_key(&self) -> bool {
+        self.replaces_key
+    }
+
+    /// The names that a strong coordination locks.
+    pub fn locked(self) -> impl Iterator<Item = Cow<'a, str>> {
+        self.resource.into_iter().chain(self.key.filter(|_| !self.replaces_key))
+    }
+
+    /// The names under which the change is listed and ordered.
+    pub fn names(self) -> impl Iterator<Item = Cow<'a, str>> {
+        self.resource.into_iter().chain(self.key)
+    }
+}
+
+/// The text of a key, or `None` if the value names no key, or one that is not known yet.
+pub fn key_text(value: &Value) -> Option<Cow<'_, str>> {
+    match value.plain() {
+        Value::Text(text) if !value.has_packed() => Some(Cow::Borrowed(text)),
+        Value::Null => None,
+        map @ Value::Map(_) if map.entry(RESULT_REFERENCE).is_some() => None,
+        _ => {
+            let mut text = String::new();
+            write_key(&value.unpacked(), false, &mut text);
+            Some(Cow::Owned(text))
+        }
+    }
+}
+
+fn write_key(value: &Value, is_nested: bool, text: &mut String) {
+    let mut write_text = |part: &str| {
+        if is_nested {
+            text.push_str(&Value::from(part).to_json());
+        } else {
+            text.push_str(part);
+        }
+    };
+    match value {
+        Value::Text(part) => write_text(part),
+        Value::Bytes(bytes) => match std::str::from_utf8(bytes) {
+            Ok(part) => write_text(part),
+            Err(_) => write_text(&hex(bytes)),
+        },
+        Value::Null => text.push_str("None"),
+        Value::Bool(truth) => text.push_str(if *truth { "True" } else { "False" }),
+        Value::Int(number) => text.push_str(itoa::Buffer::new().format(*number)),
+        // A whole number has no fraction here, so 7.0 is the key 7. The addition turns -0 into 0.
+        Value::Float(number) => text.push_str(&(number + 0.0).to_string()),
+        Value::Typed(typed) => write_key(&typed.value, is_nested, text),
+        Value::List(items) => {
+            text.push('[');
+            for (index, item) in items.iter().enumerate() {
+                text.push_str(if index == 0 { "" } else { "," });
+                write_key(item, true, text);
+            }
+            text.push(']');
+        }
+        Value::Map(entries) => {
+            let mut sorted: Vec<_> = entries.iter().collect();
+            sorted.sort_by_key(|(name, _)| name);
+            text.push('{');
+            for (index, (name, item)) in sorted.into_iter().enumerate() {
+                text.push_str(if index == 0 { "" } else { "," });
+                text.push_str(&Value::from(name.as_str()).to_json());
+                text.push(':');
+                write_key(item, true, text);
+            }
+            text.push('}');
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::value::Typed;
+
+    fn map(entries: &[(&str, Value)]) -> Value {
+        Value::Map(entries.iter().map(|(name, value)| ((*name).into(), value.clone())).collect())
+    }
+
+    #[test]
+    fn every_value_has_a_text_that_survives_the_journal() {
+        let pair = Value::List(vec!["user".into(), 7.into()]);
+        for (key, text) in [
+            (Value::from("a/b"), Some("a/b")),
+            (Value::Int(-7), Some("-7")),
+            (Value::Float(7.0), Some("7")),
+            (Value::Float(-0.0), Some("0")),
+            (Value::Float(0.5), Some("0.5")),
+            (Value::Bool(true), Some("True")),
+            (Value::Bytes(b"7".to_vec()), Some("7")),
+            (Value::Bytes(vec![0xff, 1]), Some("ff01")),
+            (Typed::new("date", "2030-01-02").into(), Some("2030-01-02")),
+            (Typed::new("tuple", pair.clone()).into(), Some(r#"["user",7]"#)),
+            (pair, Some(r#"["user",7]"#)),
+            (map(&[("b", Value::Null), ("a", 1.into())]), Some(r#"{"a":1,"b":None}"#)),
+            (map(&[(RESULT_REFERENCE, "first".into())]), None),
+            (Value::Null, None),
+        ] {
+            assert_eq!(key_text(&key).as_deref(), text);
+            let read: Value = serde_json::from_str(&key.to_json()).unwrap();
+            assert_eq!(key_text(&read).as_deref(), text);
+        }
+    }
+
+    #[test]
+    fn only_a_resource_that_is_text_replaces_the_lock_of_the_key() {
+        for (resource, locked, names) in [
+            (Value::from("r"), vec!["r"], vec!["r", "k"]),
+            (Value::from("k"), vec!["k"], vec!["k"]),
+            (Value::Int(7), vec!["7", "k"], vec!["7", "k"]),
+            (Value::Null, vec!["k"], vec!["k"]),
+        ] {
+            let body = map(&[("key", "k".into()), ("resource", resource)]);
+            assert_eq!(Keys::of(&body).locked().collect::<Vec<_>>(), locked);
+            assert_eq!(Keys::of(&body).names().collect::<Vec<_>>(), names);
+        }
+    }
+}

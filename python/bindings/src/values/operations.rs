@@ -1,0 +1,88 @@
+//! Lets Python read the keys and the fields of operations as the engine does.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+use unanimity::model::ids::{CoordinationId, StoreName};
+use unanimity::model::key;
+use unanimity::model::lock::ResourceId;
+use unanimity::model::operation::Operation;
+use unanimity::model::request::CoordinationType;
+use unanimity::model::value::Value;
+use unanimity::protocol::fields::{Field, NOT_STORED, Treatment, treatment};
+use unanimity::protocol::lock_plan::for_each_lock;
+
+use super::convert::{BadValue, to_value, value_or};
+use crate::errors;
+
+/// The text of a key, or None if the value names no key.
+#[pyfunction]
+pub(crate) fn key_text(key: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
+    let value = value_or(key, "the key", |message| errors::invalid(key.py(), message))?;
+    Ok(key::key_text(&value).map(String::from))
+}
+
+/// The name of the lock that a strong coordination acquires for a key in a store.
+#[pyfunction]
+pub(crate) fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
+    let store = StoreName::new(store).map_err(|error| PyValueError::new_err(error.to_string()))?;
+    Ok(ResourceId::of_key(&store, key).to_string())
+}
+
+/// The names of the locks that a strong coordination of this type acquires for its operations.
+/// Invalid operations are skipped, because the engine will reject their request.
+#[pyfunction]
+pub(crate) fn resources_of(kind: &str, operations: Vec<Bound<'_, PyAny>>) -> PyResult<Vec<String>> {
+    let kind = CoordinationType::parse(kind).unwrap_or(CoordinationType::TwoPhaseCommit);
+    let (id, mut names) = (CoordinationId::new("any").expect("the id is valid"), Vec::new());
+    for given in operations {
+        let body = match without_content(&given, true) {
+            Err(BadValue { raised: Some(error), .. }) => return Err(error),
+            body => body.unwrap_or_default(),
+        };
+        let Ok(operation) = Operation::from_value(&id, 0, body) else { continue };
+        let store = &operation.store;
+        for_each_lock(kind, &operation, |key, _| {
+            let name = key.map_or_else(|| store.into(), |key| ResourceId::of_key(store, key));
+            names.push(name.to_string());
+        });
+    }
+    Ok(names)
+}
+
+/// Converts only the fields that name keys, because the others may be large.
+fn without_content(operation: &Bound<'_, PyAny>, is_step: bool) -> Result<Value, BadValue> {
+    let Ok(dict) = operation.cast::<PyDict>() else { return to_value(operation) };
+    let mut entries = Vec::new();
+    for name in [Field::Store, Field::Key, Field::Resource].map(Field::as_str) {
+        if let Some(value) = dict.get_item(name)? {
+            entries.push((name.into(), to_value(&value)?));
+        }
+    }
+    let name = Field::Compensation.as_str();
+    if is_step && let Some(compensation) = dict.get_item(name)? {
+        entries.push((name.into(), without_content(&compensation, false)?));
+    }
+    Ok(Value::Map(entries))
+}
+
+/// A field, a coordination type, what becomes of the field, and the advice if it is ignored.
+type TreatmentRow = (&'static str, &'static str, &'static str, &'static str);
+
+/// What each coordination type does with each reserved field. The field "" stands for all others.
+#[pyfunction]
+pub(crate) fn field_treatments() -> Vec<TreatmentRow> {
+    let mut rows = vec![("", CoordinationType::EventSourcing.as_str(), "ignored", NOT_STORED)];
+    for field in Field::ALL {
+        rows.extend(CoordinationType::ALL.map(|kind| {
+            let (word, advice) = match treatment(field, kind) {
+                Treatment::Honoured => ("honoured", ""),
+                Treatment::Passed => ("passed", ""),
+                Treatment::Ignored(advice) => ("ignored", advice),
+                Treatment::Rejected => ("rejected", ""),
+            };
+            (field.as_str(), kind.as_str(), word, advice)
+        }));
+    }
+    rows
+}

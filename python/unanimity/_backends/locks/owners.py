@@ -1,0 +1,249 @@
+"""Decides on whose behalf a lock is requested, because callers may share a `requester_id`.
+
+The lock servers treat requests with one name and different owners as different requesters
+(`protocol/lock_table/owners.rs`). Invariant: a request gets the owner of a lock on the same
+resource only if that lock was acquired by the same task or thread, by a task that started it while
+holding the lock, or by one that has finished.
+"""
+
+from __future__ import annotations
+
+import os
+from asyncio import current_task
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from itertools import count
+from threading import Thread, current_thread
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from ..._base.log import warn_user
+from ..._runtime.attempt import CURRENT, Attempt
+from ..._runtime.loop_thread import waiting_thread
+
+_numbers = count()
+
+
+class OwnedName(str):
+    """A requester's name whose owner the package knows. By default, the name itself is unique."""
+
+    owner: str | None = None
+
+
+def owned_name(name: str, owner: str | None = None) -> OwnedName:
+    """Return a name that any task can use to lock on behalf of `owner`."""
+    owned = OwnedName(name)
+    owned.owner = owner
+    return owned
+
+
+class _Caller:
+    """A task, or a thread that uses the blocking API."""
+
+    __slots__ = ("attempt", "claims", "owners", "runner")
+
+    def __init__(self, runner: Any, attempt: Attempt | None) -> None:
+        # Weak, because the task's context refers to this object.
+        self.runner: ref[Any] = ref(runner)
+        # The calls of stores and steps may share a task until they first suspend.
+        self.attempt = None if attempt is None else ref(attempt)
+        self.claims = 0
+        self.owners: dict[tuple[Owners, str], _Owner] = {}
+        """The owner under which it last locked, for each manager and name that it still uses."""
+
+    def is_same(self, other: _Caller) -> bool:
+        return self.runner is other.runner and self.attempt is other.attempt
+
+    def has_finished(self) -> bool:
+        if self.attempt is not None and getattr(self.attempt(), "is_over", True):
+            return True
+        runner = self.runner()
+        return not runner.is_alive() if isinstance(runner, Thread) else not runner or runner.done()
+
+
+# The callers from which the current task descends, itself last, each with its latest request.
+_lineage: ContextVar[tuple[tuple[_Caller, int], ...]] = ContextVar("unanimity_callers", default=())
+
+
+class _Owner:
+    """The requests that a lock server treats as those of one requester."""
+
+    __slots__ = ("callers", "resources", "text")
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.callers: Counter[_Caller] = Counter()
+        self.resources: Counter[str] = Counter()
+
+
+class Claim:
+    """A request for one lock, until it fails or its lock ends."""
+
+    __slots__ = ("caller", "mode", "name", "number", "owner", "resource")
+
+    def __init__(
+        self, names: tuple[str, Any, str], caller: _Caller, owner: _Owner, number: int
+    ) -> None:
+        """Take the resource, the mode and the requester's name."""
+        self.resource, self.mode, self.name = names
+        self.caller, self.owner, self.number = caller, owner, number
+
+
+class Owners:
+    """The claims that callers have made through one manager."""
+
+    def __init__(self) -> None:
+        """Start without claims."""
+        self._tokens = count(int.from_bytes(os.urandom(8), "big") >> 1)
+        # The granted claims by lock id, for each name, and for each name and resource.
+        self._of_name: dict[str, dict[str, Claim]] = {}
+        self._of_resource: dict[tuple[str, str], dict[str, Claim]] = {}
+        self._threads: WeakKeyDictionary[Thread, _Caller] = WeakKeyDictionary()
+        self._has_warned = False
+
+    def begin(self, wishes: Sequence[tuple[str, Any]], name: str) -> tuple[str | None, list[Claim]]:
+        """Return the owner for a request, and its claims, which must be passed to `end`."""
+        if isinstance(name, OwnedName):
+            return name.owner, []
+        # The engine rejects anything but strings.
+        if not (wishes and isinstance(name, str) and all(isinstance(it, str) for it, _ in wishes)):
+            return None, []
+        caller, lineage = self._caller()
+        owner = (
+            self._existing(caller, dict(lineage), wishes, name) if name in self._of_name else None
+        )
+        owner = owner or _Owner(f"o{next(self._tokens):x}")
+        number = next(_numbers)
+        _lineage.set((*lineage, (caller, number)))
+        caller.owners[self, name] = owner
+        caller.claims += len(wishes)
+        owner.callers[caller] += len(wishes)
+        for resource, _ in wishes:
+            owner.resources[resource] += 1
+        return owner.text, [Claim((*it, name), caller, owner, number) for it in wishes]
+
+    def end(self, claims: Sequence[Claim], lock_ids: Sequence[str | None] = ()) -> None:
+        """Note the locks that a request was granted, if any."""
+        for claim, lock_id in zip(claims, lock_ids or [None] * len(claims), strict=False):
+            if lock_id is None:
+                self._drop(claim)
+            else:
+                self._of_name.setdefault(claim.name, {})[lock_id] = claim
+                self._of_resource.setdefault((claim.name, claim.resource), {})[lock_id] = claim
+
+    def released(self, lock_id: str, name: str) -> None:
+        """Note that a lock has ended."""
+        if (claim := self._take(lock_id, name)) is not None:
+            self._drop(claim)
+
+    def released_all(self, name: str | None) -> None:
+        """Note that all locks with a name, or else all locks, have ended."""
+        for each in [*self._of_name] if name is None else [name]:
+            for lock_id in [*self._of_name.get(each, ())]:
+                self.released(lock_id, each)
+
+    def renamed(self, old_id: str, name: str, lock_id: str, mode: object) -> None:
+        """Note that a downgrade has replaced a lock."""
+        if (claim := self._take(old_id, name)) is not None:
+            claim.mode = mode
+            self.end([claim], [lock_id])
+
+    def _caller(self) -> tuple[_Caller, list[tuple[_Caller, int]]]:
+        """Return the current caller, and its ancestors that still have claims."""
+        lineage, attempt = _lineage.get(), CURRENT.get()
+        if (waiting := waiting_thread()) is not None:
+            # Each blocking call has a new task and a new context.
+            caller = self._threads.setdefault(waiting.thread, _Caller(waiting.thread, None))
+        else:
+            # A coroutine that a callback drives has no task.
+            caller = _Caller(current_task() or current_thread(), attempt)
+            if lineage and (last := lineage[-1][0]).is_same(caller):
+                caller = last
+        return caller, [it for it in lineage if it[0] is not caller and it[0].claims]
+
+    def _existing(
+        self,
+        caller: _Caller,
+        ancestors: dict[_Caller, int],
+        wishes: Sequence[tuple[str, Any]],
+        name: str,
+    ) -> _Owner | None:
+        """Return the owner of earlier claims with this name, if the request belongs to it."""
+        own = [
+            claim
+            for resource, _ in wishes
+            for claim in self._of_resource.get((name, resource), {}).values()
+            if claim.caller is caller or claim.number <= ancestors.get(claim.caller, -1)
+        ]
+        held = own or [
+            claim
+            for resource, _ in wishes
+            for claim in self._of_resource.get((name, resource), {}).values()
+            if claim.caller.has_finished()
+        ]
+        for owner in dict.fromkeys(
+            [*(it.owner for it in held), *self._related(caller, ancestors, name)]
+        ):
+            entered = [it for it in held if it.owner is owner]
+            resources = {it.resource for it in entered}
+            # Any other claim of that owner on one of the resources belongs to another caller.
+            if all(it in resources or it not in owner.resources for it, _ in wishes):
+                if entered and not own:
+                    self._warn_of_finished(entered, wishes)
+                return owner
+        return None
+
+    def _related(
+        self, caller: _Caller, ancestors: dict[_Caller, int], name: str
+    ) -> Iterator[_Owner]:
+        """Yield the owners that probably wait for the caller, so that deadlocks are detected."""
+        if (own := caller.owners.get((self, name))) is not None:
+            yield own
+        owners = [it.owners.get((self, name)) for it in reversed(ancestors)]
+        latest = next(reversed(self._of_name[name].values()))
+        for owner in filter(None, [*owners, latest.owner]):
+            for other in [it for it in owner.callers if it.has_finished()]:
+                self._leave(owner, other, name)
+            if all(it is caller or it in ancestors for it in owner.callers):
+                yield owner
+
+    def _warn_of_finished(self, claims: list[Claim], wishes: Sequence[tuple[str, Any]]) -> None:
+        if self._has_warned:
+            return
+        modes = {resource: getattr(mode, "value", mode) for resource, mode in wishes}
+        for claim in claims:
+            both = {getattr(claim.mode, "value", claim.mode), modes[claim.resource]}
+            if "exclusive" in both or both == {"shared", "intent_exclusive"}:
+                self._has_warned = True
+                warn_user(
+                    f"the lock on '{claim.resource}' was acquired under the requester_id "
+                    f"'{claim.name}' by a task that has finished, as with asyncio.wait_for, so "
+                    "this call counts as its holder and does not wait for it; give each caller "
+                    "its own requester_id, or pass timeout_seconds instead of using wait_for"
+                )
+                return
+
+    def _take(self, lock_id: str, name: str) -> Claim | None:
+        if (claim := self._of_name.get(name, {}).pop(lock_id, None)) is not None:
+            del self._of_resource[name, claim.resource][lock_id]
+            if not self._of_resource[name, claim.resource]:
+                del self._of_resource[name, claim.resource]
+            if not self._of_name[name]:
+                del self._of_name[name]
+        return claim
+
+    def _drop(self, claim: Claim) -> None:
+        owner = claim.owner
+        owner.resources[claim.resource] -= 1
+        if not owner.resources[claim.resource]:
+            del owner.resources[claim.resource]
+        owner.callers[claim.caller] -= 1
+        if owner.callers[claim.caller] <= 0:
+            self._leave(owner, claim.caller, claim.name)
+        claim.caller.claims -= 1
+
+    def _leave(self, owner: _Owner, caller: _Caller, name: str) -> None:
+        del owner.callers[caller]
+        if caller.owners.get((self, name)) is owner:
+            del caller.owners[self, name]
