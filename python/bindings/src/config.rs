@@ -32,7 +32,9 @@ pub(crate) fn read_yaml<'py>(
 fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = make.py();
     match &node.content {
-        Content::Scalar(value, text) => make.call1((from_value(py, value)?, node.line, text)),
+        Content::Scalar { value, text, is_substituted } => {
+            make.call1((from_value(py, value)?, node.line, is_substituted.then_some(text), text))
+        }
         Content::List(nodes) => {
             let nodes: PyResult<Vec<_>> = nodes.iter().map(|node| tree(node, make)).collect();
             make.call1((nodes?, node.line))

@@ -246,6 +246,9 @@ def _as_dict(given: object, what: str) -> dict[str, Any] | None:
         return None
     if not isinstance(given, Mapping):
         raise ConfigError(f"{what} must be a mapping, got {type(given).__name__}")
+    if ROOT in given:
+        # An application's own sections may hold any value.
+        given = {str(name): given[name] if name == ROOT else None for name in given}
     return {name: _as_plain(value) for name, value in given.items()}
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from .. import _engine
@@ -42,6 +43,7 @@ class ConfigReader:
         self._given: dict[str, _SourcedValue] = {}
         self._invalid: set[str] = set()
         self._blank: dict[str, Origin] = {}
+        self._warnings: list[str] = []
         self._problems: list[tuple[Origin, ConfigProblem]] = []
 
     def _report(self, origin: Origin, path: str, message: str, hint: str) -> None:
@@ -64,13 +66,16 @@ class ConfigReader:
         if ROOT not in root.value:
             self._read_section("", root, origin)
             return
+        # The other sections are the application's.
         for name, node in root.value.items():
-            # As in other YAML formats, keys that start with `x-` are ignored, so they can hold
-            # anchors.
-            if name != ROOT and not name.startswith("x-"):
-                message = f"is outside {ROOT}, so it would be ignored"
-                hint = f"move it below {ROOT}, or prefix its name with x- if it is not a setting"
-                self._report(origin.at(node.line), name, message, hint)
+            at = origin.at(node.line)
+            if name != ROOT and get_close_matches(name, [ROOT], cutoff=0.9):
+                self._report(at, name, "is unknown", f"move its settings below {ROOT}")
+            elif name in _children_of(""):
+                self._warnings.append(
+                    f"{at.place}: {name} is outside {ROOT}, so it is ignored; if it is meant for "
+                    f"unanimity, move it below {ROOT}"
+                )
         self._read_section("", root.value[ROOT], origin)
 
     def _read_section(self, section: str, node: Node, origin: Origin) -> None:
@@ -183,8 +188,10 @@ class ConfigReader:
         for path, origin in self._blank.items():
             if path not in self._given:
                 warn_user(
-                    f"{origin}: {path} is blank, so {_WHEN_BLANK[path]}; set it, or remove it"
+                    f"{origin.place}: {path} is blank, so {_WHEN_BLANK[path]}; set it, or remove it"
                 )
+        for warning in self._warnings:
+            warn_user(warning)
         return tuple(
             ConfigSetting(path, it, masked(KEYS[path].kind, it), at.where, at.line or None, through)
             for path, (it, at, through) in found.items()

@@ -11,9 +11,10 @@ from typing import Any
 
 from . import ROOT
 from .keys import KEYS, Key, Kind
+from .values import BOOLEANS, NUMBER
 
 _REFERENCE = r"\$\{"
-_TEXT = {"type": "string", "minLength": 1}
+_TEXT = {"type": ["string", "number"], "minLength": 1}
 
 
 def json_schema() -> dict[str, Any]:
@@ -33,7 +34,7 @@ def json_schema() -> dict[str, Any]:
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "unanimity",
         "properties": {ROOT: root},
-        "patternProperties": {"^x-": {}},
+        "additionalProperties": True,
         "required": [ROOT],
     }
     # A sorted deep copy, so that callers cannot modify this module's constants.
@@ -62,7 +63,8 @@ def _of_kind(kind: Kind) -> dict[str, Any]:
     if kind.type == "array":
         return {"type": "array", "items": _TEXT}
     types = [kind.type, "string", "null"] if kind.takes_null else [kind.type, "string"]
-    schema: dict[str, Any] = {"type": types, "pattern": _REFERENCE}
+    spelled = "|".join(BOOLEANS) if kind.type == "boolean" else NUMBER
+    schema: dict[str, Any] = {"type": types, "pattern": f"{_REFERENCE}|^({spelled})$"}
     if kind.type != "boolean":
         number = int if kind.type == "integer" else float
         schema.update(minimum=number(kind.least), maximum=number(kind.greatest))

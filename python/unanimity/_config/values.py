@@ -5,6 +5,7 @@ Invariant: error messages never contain a secret or a value from the environment
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Any, Literal, NamedTuple
@@ -14,6 +15,8 @@ from . import ROOT, ConfigProblem, escaped
 from .keys import Key, Kind
 
 _MASK = "***"
+BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+NUMBER = r"[-+]?([0-9][0-9_]*(\.[0-9_]*)?|\.[0-9][0-9_]*)([eE][-+]?[0-9]+)?"
 
 
 class InvalidValue(Exception):
@@ -33,10 +36,26 @@ def value_of(key: Key, node: Node, environment: dict[str, str]) -> Any:
             text = _engine.substitute(node.value, environment)
         except ValueError as error:
             raise InvalidValue(*error.args) from None
-    if text is None:
-        return _checked(key, node.value, can_show=True)
     is_text = key.kind.type in ("string", "array")
-    return _checked(key, text if is_text else _engine.yaml_scalar(text.strip()), can_show=False)
+    if text is not None:
+        value = text if is_text else _engine.yaml_scalar(text.strip())
+    elif is_text and node.value is not None and node.spelling is not None:
+        value = node.spelling
+    else:
+        value = node.value
+    return _checked(key, _converted(key, value), can_show=text is None)
+
+
+def _converted(key: Key, value: Any) -> Any:
+    """Convert a value that is written as YAML 1.1 allows, or in quotes, to its key's type."""
+    if key.path == "node_id" and type(value) is int:
+        return str(value)
+    if isinstance(value, str) and key.kind.type == "boolean":
+        return BOOLEANS.get(value.strip().lower(), value)
+    if isinstance(value, str) and key.kind.type in ("integer", "number"):
+        is_number = re.fullmatch(NUMBER, value.strip())
+        return _engine.yaml_scalar(value.strip().replace("_", "")) if is_number else value
+    return value
 
 
 def _item(key: Key, node: Node, environment: dict[str, str]) -> Any:
@@ -121,6 +140,11 @@ class Origin(NamedTuple):
         """A human-readable name of the source."""
         return self.name if self.source in ("file", "environment") else self.source
 
+    @property
+    def place(self) -> str:
+        """The source with its line number."""
+        return f"{self.where}:{self.line}" if self.line else self.where
+
     def at(self, line: int) -> Origin:
         """Return the same source with a different line number."""
         return self._replace(line=line)
@@ -133,8 +157,7 @@ class Origin(NamedTuple):
         elif self.source == "default":
             subject = key or ROOT
         else:
-            place = f"{self.where}:{self.line}" if self.line else self.where
-            subject = f"{place}: {key}" if key else f"{place}:"
+            subject = f"{self.place}: {key}" if key else f"{self.place}:"
         text = f"{subject} {message}; {hint}"
         return ConfigProblem(self.where, self.line or None, key, message, hint, text)
 
@@ -147,6 +170,8 @@ class Node(NamedTuple):
     line: int = 0
     # The raw text of a scalar from the environment. The key's type determines how it is parsed.
     text: str | None = None
+    # The text of a scalar in a file, such as "1.10" for the number 1.1.
+    spelling: str | None = None
 
     @property
     def description(self) -> str:

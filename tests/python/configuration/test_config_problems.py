@@ -45,15 +45,14 @@ MISTAKES = [
         "F:3: performance.batch_size is 1.5; expected an integer from 1 to 1000000",
     ),
     (
-        '  performance:\n    batch_size: "50"\n',
-        'F:3: performance.batch_size is "50"; expected an integer from 1 to 1000000',
+        '  performance:\n    batch_size: "null"\n',
+        'F:3: performance.batch_size is "null"; expected an integer from 1 to 1000000',
     ),
     (
         "  performance:\n    batch_size: [50]\n",
         "F:3: performance.batch_size is a list; expected an integer from 1 to 1000000",
     ),
-    ("  insecure: yes\n", 'F:2: insecure is "yes"; expected true or false'),
-    ("  node_id: 7\n", "F:2: node_id is 7; expected a string (put the value in quotes)"),
+    ("  insecure: maybe\n", 'F:2: insecure is "maybe"; expected true or false'),
     ('  node_id: ""\n', 'F:2: node_id is ""; expected a non-empty string'),
     ("  node_id: {a: 1}\n", "F:2: node_id is a section; expected a non-empty string"),
     (
@@ -175,9 +174,9 @@ MISTAKES = [
         "F:3: cluster is defined twice, first on line 2; remove one of them",
     ),
     (
-        "  timeouts:\n    <<: {a: 1}\n",
-        "F:3: uses the merge key <<, which YAML 1.2 does not support; write out the settings in "
-        "full",
+        "  timeouts:\n    <<: 5\n",
+        "F:3: timeouts merges something other than a section; give << the alias of a section, or "
+        "a list of such aliases",
     ),
     (
         "  cluster: !!binary aGk=\n",
@@ -210,9 +209,13 @@ NO_SETTINGS = [
         "F:3: contains more than one document; use one document per file",
     ),
     (
-        f"{ROOT}timeouts: {{}}\n",
-        "F:2: timeouts is outside coordination_service, so it would be ignored; move it below "
-        "coordination_service, or prefix its name with x- if it is not a setting",
+        f"{ROOT}coordination_servce: {{}}\n",
+        "F:2: coordination_servce is unknown; move its settings below coordination_service",
+    ),
+    (
+        f"app: &app {{cluster: '${{NO_SUCH}}'}}\n{ROOT}  <<: *app\n",
+        "F:1: app.cluster refers to the environment variable NO_SUCH, which is not set; set it, "
+        "or add a default with ${NO_SUCH:-default}",
     ),
     (
         f"{ROOT}  ? [a]\n  : 1\n",

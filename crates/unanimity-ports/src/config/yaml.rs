@@ -3,7 +3,8 @@
 //! `saphyr-parser` parses YAML 1.2 into events. This module builds the tree without recursion, so
 //! that deep nesting cannot overflow the stack. Invariants: a duplicate key is reported, and the
 //! first occurrence wins; aliases are expanded to copies, whose total size is limited; anything
-//! other than a single document with plain keys is rejected, with its line number.
+//! other than a single document with plain keys is rejected, with its line number; a problem in an
+//! application's own section is reported only if an alias brings it into ours.
 //!
 //! Resolves the type of a plain scalar according to the YAML core schema (YAML 1.2.2, section
 //! 10.3.2). A scalar that matches no other type is a string.
@@ -11,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
+use std::ops::Range;
 use std::path::Path;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
@@ -21,6 +23,8 @@ use crate::model::value::Value;
 
 /// The top-level key, which contains all sections.
 const ROOT: &str = "coordination_service";
+/// The key whose value is merged into its section.
+const MERGE: &str = "<<";
 /// The maximum size of a file.
 const BYTES_MAX: usize = 256 << 10;
 /// The maximum number of nodes in a tree, including expanded aliases.
@@ -47,9 +51,15 @@ pub struct Node {
 /// The content of a node.
 #[derive(Clone, Debug)]
 pub enum Content {
-    /// A scalar. If it refers to environment variables, the substituted text is kept too, so that
-    /// it can be interpreted according to its key's type.
-    Scalar(Value, Option<String>),
+    /// A scalar. Its text is kept, so that it can be interpreted according to its key's type.
+    Scalar {
+        /// The value according to YAML.
+        value: Value,
+        /// The text, after the substitution of environment variables.
+        text: String,
+        /// Whether it refers to environment variables.
+        is_substituted: bool,
+    },
     /// A list.
     List(Vec<Node>),
     /// A section.
@@ -62,7 +72,7 @@ impl Node {
     /// The number of nodes in the tree.
     fn count(&self) -> usize {
         1 + match &self.content {
-            Content::Scalar(..) | Content::Invalid => 0,
+            Content::Scalar { .. } | Content::Invalid => 0,
             Content::List(nodes) => nodes.iter().map(Self::count).sum(),
             Content::Map(entries) => entries.iter().map(|(_, node)| node.count()).sum(),
         }
@@ -86,6 +96,7 @@ pub fn read_file(
         anchors: BTreeMap::new(),
         nodes: 0,
         root: None,
+        has_root_key: false,
     };
     let mut bytes = Vec::new();
     let read =
@@ -98,8 +109,15 @@ pub fn read_file(
         )),
         Ok(_) => text_of(&bytes).and_then(|text| tree.parse(&text)),
     };
-    let report = |(line, message, hint)| tree.problems.push((line, String::new(), message, hint));
-    (root.map_err(report).ok(), tree.problems)
+    let mut problems = Vec::new();
+    for (section, problem) in tree.problems {
+        let is_foreign = tree.has_root_key && section.is_some_and(|it| it != ROOT);
+        if !is_foreign && !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+    let report = |(line, message, hint)| problems.push((line, String::new(), message, hint));
+    (root.map_err(report).ok(), problems)
 }
 
 fn text_of(bytes: &[u8]) -> Result<String, FatalProblem> {
@@ -127,6 +145,8 @@ fn syntax_hint(text: &str, line: usize) -> String {
 struct Open {
     anchor: usize,
     line: usize,
+    /// The number of problems that were found before it.
+    problems: usize,
     parts: Parts,
 }
 
@@ -139,11 +159,14 @@ enum Parts {
 /// The tree that is being built.
 struct Tree<'a> {
     environment: &'a BTreeMap<String, String>,
-    problems: Vec<Problem>,
+    /// Each with the top-level key below which it was found.
+    problems: Vec<(Option<String>, Problem)>,
     open: Vec<Open>,
-    anchors: BTreeMap<usize, Node>,
+    /// Each with its range in `problems`.
+    anchors: BTreeMap<usize, (Node, Range<usize>)>,
     nodes: usize,
     root: Option<Node>,
+    has_root_key: bool,
 }
 
 impl Tree<'_> {
@@ -158,7 +181,7 @@ impl Tree<'_> {
         let root = self
             .root
             .take()
-            .filter(|root| !matches!(root.content, Content::Scalar(Value::Null, _)));
+            .filter(|root| !matches!(root.content, Content::Scalar { value: Value::Null, .. }));
         let hint = format!("start with {ROOT}: and put the sections below it");
         root.ok_or_else(|| fatal(0, "is empty", hint))
     }
@@ -171,10 +194,12 @@ impl Tree<'_> {
             }
             Event::Scalar(text, style, anchor, tag) => {
                 if self.expects_key() {
-                    return self.take_key(&text, line);
+                    self.take_key(&text, line);
+                    return Ok(());
                 }
+                let problems = self.problems.len();
                 let node = self.scalar(&text, style, tag.as_deref(), line);
-                self.add(node, anchor)
+                self.add(node, anchor, problems)
             }
             Event::SequenceStart(anchor, tag) => {
                 self.begin(anchor, line, tag.as_deref(), Parts::List(Vec::new()))
@@ -192,21 +217,26 @@ impl Tree<'_> {
         matches!(self.open.last(), Some(Open { parts: Parts::Map(_, None), .. }))
     }
 
-    fn take_key(&mut self, name: &str, line: usize) -> Result<(), FatalProblem> {
-        if name == "<<" {
-            let message = "uses the merge key <<, which YAML 1.2 does not support";
-            return Err(fatal(line, message, "write out the settings in full"));
-        }
+    fn take_key(&mut self, name: &str, line: usize) {
+        self.has_root_key |= self.open.len() == 1 && name == ROOT;
         if let Some(Open { parts: Parts::Map(_, pending), .. }) = self.open.last_mut() {
             *pending = Some((name.to_owned(), line));
         }
-        Ok(())
+    }
+
+    fn report(&mut self, problem: Problem) {
+        let section = match self.open.first().map(|open| &open.parts) {
+            // What is merged into the top level may be our section.
+            Some(Parts::Map(_, Some((name, _)))) if name != MERGE => Some(name.clone()),
+            _ => None,
+        };
+        self.problems.push((section, problem));
     }
 
     /// Returns the full path of the current value.
     fn path(&self) -> String {
         let names = self.open.iter().filter_map(|open| match &open.parts {
-            Parts::Map(_, Some((name, _))) if name != ROOT => Some(name.as_str()),
+            Parts::Map(_, Some((name, _))) if name != ROOT && name != MERGE => Some(name.as_str()),
             _ => None,
         });
         names.collect::<Vec<_>>().join(".")
@@ -215,7 +245,7 @@ impl Tree<'_> {
     fn report_tag(&mut self, tag: Option<&Tag>, line: usize) {
         if let Some(tag) = tag {
             let message = format!("has the tag {}{}", tag.handle, tag.suffix);
-            self.problems.push((line, self.path(), message, "remove the tag".to_owned()));
+            self.report((line, self.path(), message, "remove the tag".to_owned()));
         }
     }
 
@@ -223,14 +253,16 @@ impl Tree<'_> {
         let is_text = tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
         self.report_tag(tag.filter(|_| !is_text), line);
         let is_plain = style == ScalarStyle::Plain && !is_text;
-        let value = |text: &str| {
-            if is_plain { resolve(text) } else { Value::Text(text.into()) }
-        };
         let content = match substitute(text, self.environment) {
-            Ok(None) => Content::Scalar(value(text), None),
-            Ok(Some(text)) => Content::Scalar(value(&text), Some(text)),
+            Ok(substituted) => {
+                let is_substituted = substituted.is_some();
+                let text = substituted.unwrap_or_else(|| text.to_owned());
+                let value =
+                    if is_plain { resolve(&text) } else { Value::Text(text.as_str().into()) };
+                Content::Scalar { value, text, is_substituted }
+            }
             Err((message, hint)) => {
-                self.problems.push((line, self.path(), message, hint));
+                self.report((line, self.path(), message, hint));
                 Content::Invalid
             }
         };
@@ -252,18 +284,41 @@ impl Tree<'_> {
             let message = format!("is nested more than {DEPTH_MAX} levels deep");
             return Err(fatal(line, message, "no setting is nested that deeply"));
         }
+        let problems = self.problems.len();
         self.report_tag(tag, line);
-        self.open.push(Open { anchor, line, parts });
+        self.open.push(Open { anchor, line, problems, parts });
         Ok(())
     }
 
     fn end(&mut self) -> Result<(), FatalProblem> {
-        let Some(Open { anchor, line, parts }) = self.open.pop() else { return Ok(()) };
+        let Some(Open { anchor, line, problems, parts }) = self.open.pop() else { return Ok(()) };
         let content = match parts {
             Parts::List(nodes) => Content::List(nodes),
-            Parts::Map(entries, _) => Content::Map(entries),
+            Parts::Map(entries, _) => Content::Map(self.merged(entries)),
         };
-        self.add(Node { content, line }, anchor)
+        self.add(Node { content, line }, anchor, problems)
+    }
+
+    /// Applies the merge key. A section's own keys win, and then those of the earlier source.
+    fn merged(&mut self, mut entries: Vec<(String, Node)>) -> Vec<(String, Node)> {
+        let Some(at) = entries.iter().position(|(name, _)| name == MERGE) else { return entries };
+        let (_, merge) = entries.remove(at);
+        let line = merge.line;
+        let sources = if let Content::List(nodes) = merge.content { nodes } else { vec![merge] };
+        for source in sources {
+            let Content::Map(more) = source.content else {
+                let message = "merges something other than a section".to_owned();
+                let hint = "give << the alias of a section, or a list of such aliases".to_owned();
+                self.report((line, self.path(), message, hint));
+                continue;
+            };
+            for (name, node) in more {
+                if entries.iter().all(|(known, _)| *known != name) {
+                    entries.push((name, node));
+                }
+            }
+        }
+        entries
     }
 
     fn copy(&mut self, anchor: usize, line: usize) -> Result<(), FatalProblem> {
@@ -271,14 +326,18 @@ impl Tree<'_> {
             let message = "has an alias where a key is expected";
             return Err(fatal(line, message, "write out the key"));
         }
-        let Some(node) = self.anchors.get(&anchor) else {
+        let Some((node, _)) = self.anchors.get(&anchor) else {
             let message = "has an alias that refers to a value containing it";
             return Err(fatal(line, message, "write out the settings in full"));
         };
         // Check the limit before copying, because the copy uses memory.
         self.count(node.count() - 1, line)?;
-        let node = self.anchors.get(&anchor).cloned();
-        node.map_or(Ok(()), |node| self.add(node, 0))
+        let Some((node, problems)) = self.anchors.get(&anchor).cloned() else { return Ok(()) };
+        self.count(problems.len(), line)?;
+        for at in problems {
+            self.report(self.problems[at].1.clone());
+        }
+        self.add(node, 0, 0)
     }
 
     fn count(&mut self, more: usize, line: usize) -> Result<(), FatalProblem> {
@@ -290,12 +349,13 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn add(&mut self, node: Node, anchor: usize) -> Result<(), FatalProblem> {
+    /// Adds a node. Its problems begin at the index `problems`.
+    fn add(&mut self, node: Node, anchor: usize, problems: usize) -> Result<(), FatalProblem> {
         self.count(1, node.line)?;
         if anchor > 0 {
             // The anchor keeps a copy, which also counts toward the limit.
             self.count(node.count(), node.line)?;
-            self.anchors.insert(anchor, node.clone());
+            self.anchors.insert(anchor, (node.clone(), problems..self.problems.len()));
         }
         match self.open.last_mut().map(|open| &mut open.parts) {
             None => self.root = Some(node),
@@ -308,7 +368,7 @@ impl Tree<'_> {
                         outer if outer.is_empty() => name,
                         outer => format!("{outer}.{name}"),
                     };
-                    self.problems.push((line, path, message, "remove one of them".to_owned()));
+                    self.report((line, path, message, "remove one of them".to_owned()));
                 } else {
                     entries.push((name, Node { line, ..node }));
                 }

@@ -1,0 +1,85 @@
+"""Files that are written for PyYAML mean here what they mean there."""
+
+from __future__ import annotations
+
+import random
+import warnings
+
+import pytest
+import yaml
+
+import suite
+from unanimity import CoordinationConfig
+
+APPLICATION = """\
+logging:
+  format: ${asctime} ${unclosed
+  handler: !include handlers.yaml
+  level: info
+  level: debug
+released: 2026-01-02
+"""
+
+
+def read(tmp_path, text):
+    (path := tmp_path / "config.yaml").write_text(text)
+    return CoordinationConfig.from_yaml(path, environment={})
+
+
+def test_generated_files_are_read_as_pyyaml_reads_them(tmp_path):
+    chance = random.Random(suite.seed())
+    words = [case(it) for it in ("yes", "no", "on", "off") for case in (str.lower, str.title)]
+    names = ("commit_phase_timeout_seconds", "lock_acquisition_timeout_seconds", "drain_seconds")
+
+    def timeouts():
+        chosen = chance.sample(names, chance.randint(0, len(names)))
+        forms = "{}: {:_}", "{}: {}", "{}: {:_}.5"
+        return [chance.choice(forms).format(name, chance.randint(1, 3_000)) for name in chosen]
+
+    for _ in range(50):
+        merge = chance.choice(["*a", "*b", "[*a, *b]", "[*b, *a]"])
+        own = [*timeouts(), f"<<: {merge}"]
+        chance.shuffle(own)
+        text = (
+            f"base: &a {{{', '.join(timeouts())}}}\n"
+            f"staging: &b {{{', '.join(['<<: *a', *timeouts()])}}}\n"
+            f"coordination_service:\n  timeouts: {{{', '.join(own)}}}\n"
+            f"  monitoring: {{alerts: {{enabled: {chance.choice(words)}}}}}\n"
+        )
+        expected = CoordinationConfig.from_mapping(yaml.safe_load(text), environment={})
+        assert read(tmp_path, text) == expected, text
+
+
+@pytest.mark.parametrize("text", ["7", "007", "1.10", "1e3", "0x1F", "no", "True", "30_000"])
+def test_text_keeps_its_spelling(tmp_path, text):
+    assert read(tmp_path, f"coordination_service:\n  node_id: {text}\n").node_id == text
+
+
+def test_quoted_values_have_the_type_of_their_setting(tmp_path):
+    text = """\
+coordination_service:
+  node_id: 3
+  performance: {batch_size: "1_000"}
+  timeouts: {drain_seconds: '2.5'}
+  monitoring: {alerts: {enabled: "false"}}
+"""
+    loaded = CoordinationConfig.from_mapping(yaml.safe_load(text), environment={})
+    for config in (read(tmp_path, text), loaded):
+        assert (config.node_id, config.performance.batch_size) == ("3", 1000)
+        assert (config.timeouts.drain_seconds, config.monitoring.alerts.enabled) == (2.5, False)
+
+
+def test_the_sections_of_the_application_are_left_alone(tmp_path):
+    ours = "coordination_service:\n  cluster: shop\n"
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert read(tmp_path, APPLICATION + ours).cluster == "shop"
+        assert read(tmp_path, ours + APPLICATION).cluster == "shop"
+        loaded = yaml.safe_load(ours + "released: 2026-01-02\n404: not found\n")
+        assert CoordinationConfig.from_mapping(loaded, environment={}).cluster == "shop"
+
+
+def test_a_section_that_is_named_like_a_setting_causes_a_warning(tmp_path):
+    text = "coordination_service: {}\ndatabase:\n  connection_string: ${NOT_SET}\n"
+    with pytest.warns(RuntimeWarning, match=r"config.yaml:2: database is outside coordination_s"):
+        assert read(tmp_path, text).database.connection_string is None
