@@ -132,6 +132,8 @@ lint: python $(VENV)/dev-ready
 lint-rust:
 	cargo fmt --all --check
 	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
+	# As `make demo` builds it.
+	$(AS_MATURIN) cargo clippy --package unanimity-python --no-default-features -- -D warnings
 
 lint-python:
 	$(BIN)/ruff check $(PYTHON_SOURCES)

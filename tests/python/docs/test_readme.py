@@ -33,7 +33,7 @@ def test_there_is_something_to_check() -> None:
     assert PROGRAMS
     assert all(shown for _, shown in PROGRAMS)
     commands = [it.partition("#")[0].strip() for it in COMMANDS]
-    assert commands == ["pip install .", "make demo", "make test"]
+    assert commands == ["make demo", "make test", "pip install ."]
     assert "result.raise_for_state()" in PROGRAMS[0][0]
     assert "await service.coordinate_transaction(" in PROGRAMS[0][0]
 
