@@ -37,7 +37,7 @@ def test_generated_files_are_read_as_pyyaml_reads_them(tmp_path):
         return [chance.choice(forms).format(name, chance.randint(1, 3_000)) for name in chosen]
 
     for _ in range(50):
-        merge = chance.choice(["*a", "*b", "[*a, *b]", "[*b, *a]"])
+        merge = chance.choice(["*a", "*b", "[*b]"])
         own = [*timeouts(), f"<<: {merge}"]
         chance.shuffle(own)
         text = (
@@ -48,6 +48,18 @@ def test_generated_files_are_read_as_pyyaml_reads_them(tmp_path):
         )
         expected = CoordinationConfig.from_mapping(yaml.safe_load(text), environment={})
         assert read(tmp_path, text) == expected, text
+
+
+def test_the_earlier_section_of_a_merge_wins(tmp_path):
+    # The specification says so. The versions of PyYAML disagree with each other.
+    text = """\
+a: &a {drain_seconds: 1}
+b: &b {drain_seconds: 2, commit_phase_timeout_seconds: 3}
+coordination_service:
+  timeouts: {<<: [*a, *b]}
+"""
+    timeouts = read(tmp_path, text).timeouts
+    assert (timeouts.drain_seconds, timeouts.commit_phase_timeout_seconds) == (1, 3)
 
 
 @pytest.mark.parametrize("text", ["7", "007", "1.10", "1e3", "0x1F", "no", "True", "30_000"])
