@@ -209,7 +209,7 @@ impl Core {
         self.ports.event_bus.as_ref().is_some_and(|bus| bus.is_on_demand())
     }
 
-    /// Skips the next hop, whose store no process has. A step fails, and a compensation is left out.
+    /// Skips the next hop, whose store no process has. A step fails; a compensation is omitted.
     async fn skip_hop(
         &self,
         (saga, began_at): (Arc<CoordinationRequest>, Timestamp),

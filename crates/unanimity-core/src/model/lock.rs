@@ -77,7 +77,7 @@ id_type! {
 }
 
 /// Who is behind a requester's name. `protocol/lock_table/owners.rs` has the rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Owner {
     /// A task or thread of an application, by a random number.

@@ -165,7 +165,7 @@ mod tests {
     }
 
     /// Every place that makes a file or a folder, and may.
-    const MAY: [(&str, &str); 9] = [
+    const MAY: [(&str, &str); 10] = [
         ("src/db/private", "implements it"),
         ("src/base/system/windows.rs", "a file that is gone at once"),
         ("src/db/lock_file.rs", "options that `private` opens with"),
@@ -173,6 +173,7 @@ mod tests {
         ("src/db/segments/segment.rs", "opens what is there"),
         ("src/db/segments/spare.rs", "options that `private` opens with"),
         ("src/db/sqlite/wal.rs", "opens what is there"),
+        ("src/consensus/raft/log_store/mod.rs", "opens what is there"),
         ("src/locks/host/directory.rs", "a socket, which `private` shares"),
         ("src/participants/", "content of users, in their folders"),
     ];

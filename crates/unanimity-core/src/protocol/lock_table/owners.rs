@@ -7,7 +7,7 @@
 //!
 //! Invariant: no holder has two callers or two journals.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -65,12 +65,12 @@ pub fn are_rivals(one: Option<Owner>, other: Option<Owner>) -> bool {
 /// Assigns a list of claims to their holders, for a manager that keeps no record of holders.
 #[derive(Debug, Default)]
 pub struct Namesakes {
-    holders: HashMap<String, Holders>,
+    holders: BTreeMap<String, Holders>,
 }
 
 #[derive(Debug, Default)]
 struct Holders {
-    known: HashMap<Owner, usize>,
+    known: BTreeMap<Owner, usize>,
     /// How many holders have a caller, and how many have a journal.
     taken: [usize; 2],
 }

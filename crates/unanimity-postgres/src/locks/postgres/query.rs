@@ -196,6 +196,11 @@ pub async fn read_tables(server: &Server) -> Result<LockTables, LockError> {
     };
     let read = async {
         let connection = Connection::open(server, &options).await?;
+        // No manager has used a database that lacks the tables.
+        let table = "SELECT 1 WHERE to_regclass('lock_wait_queue') IS NOT NULL";
+        if connection.query(table, &[]).await?.is_empty() {
+            return Ok(Vec::new());
+        }
         connection.query(&format!("{CLAIMS} true {ORDER}"), &[]).await
     };
     let rows = read.await.map_err(|error| match error {
