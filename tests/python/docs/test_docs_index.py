@@ -10,7 +10,10 @@ DOCS = ROOT / "docs"
 
 
 def test_every_page_is_in_the_index_once() -> None:
-    links = re.findall(r"\]\(([^)]+\.md)\)", (DOCS / "README.md").read_text(encoding="utf-8"))
+    parts = (DOCS / "README.md").read_text(encoding="utf-8").split("## Start a new service")
+    # The porting path is a selection from the other sections.
+    porting, links = (re.findall(r"\]\(([^)]+\.md)\)", part) for part in parts)
+    links += set(porting) - set(links)
     # The folder of decisions is linked as a whole.
     pages = [path.relative_to(DOCS).as_posix() for path in DOCS.glob("*/*.md")]
     assert sorted(links) == sorted([*pages, "reference/api/README.md"])

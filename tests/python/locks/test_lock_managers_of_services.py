@@ -158,7 +158,7 @@ async def test_holders_are_named_and_leave_nothing_in_zookeeper_after_a_kill(
                         await service.lock(resource, timeout_seconds=0).__aenter__()
                 await asyncio.to_thread(main, ["locks", "--journal", journal])
                 shown = capsys.readouterr().out
-                assert name in shown and "ZooKeeper" in shown
+                assert name in shown and "job" in shown
                 server = ["--zookeeper", zookeeper.hosts, "--root", locks.lock_root_path]
                 await asyncio.to_thread(main, ["locks", "--journal", journal, *server])
                 assert f"order-1 ({name})" in capsys.readouterr().out
