@@ -146,6 +146,25 @@ async fn a_minority_decides_nothing_and_reports_the_lost_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_that_returns_deposes_no_leader() {
+    let cluster = Cluster::in_memory().of_three().await;
+    let leader = cluster.leader().await;
+    let (follower, term) = (cluster.others(&leader)[0], cluster.node(&leader).status_now().term);
+    cluster.net.isolate(follower);
+    tokio::time::sleep(cluster.election_timeout * 20).await;
+    assert_eq!(cluster.node(follower).status_now().leader, None);
+    assert_eq!(decided(cluster.node(&leader), "meanwhile", Commit).await, Ok(Commit));
+    cluster.net.heal();
+    tokio::time::sleep(cluster.election_timeout * 5).await;
+    assert_eq!(decided(cluster.node(follower), "meanwhile", Abort).await, Ok(Commit));
+    for node in cluster.nodes.values() {
+        let status = node.status_now();
+        assert_eq!((status.term, status.leader.as_ref()), (term, Some(&leader)));
+    }
+    cluster.close().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_listener_is_notified_of_a_lost_quorum_and_the_missing_nodes() {
     let cluster = Cluster::in_memory().of_three().await;
     let alone = cluster.leader().await;

@@ -94,6 +94,9 @@ pub(super) enum Answer {
         /// The latest rules that the node supports. Not sent by older releases.
         #[serde(default)]
         rules: u32,
+        /// Whether the node objects to an election. Not sent by older releases.
+        #[serde(default)]
+        hears_leader: bool,
     },
     /// `None` if the node has no archive.
     ArchiveMark(Result<Option<u64>, String>),
@@ -222,8 +225,13 @@ mod tests {
         let (read, _) = decode::<Request>(&new).unwrap();
         assert!(matches!(read, Request::Vote(_)));
         let old = encode(&serde_json::json!({"Hello": {"is_initialized": true}}), &[]);
-        let hello =
-            Answer::Hello { is_initialized: true, incarnation: None, recorded: None, rules: 0 };
+        let hello = Answer::Hello {
+            is_initialized: true,
+            incarnation: None,
+            recorded: None,
+            rules: 0,
+            hears_leader: false,
+        };
         assert_eq!(format!("{:?}", Answer::decode(&old).unwrap()), format!("{hello:?}"));
     }
 

@@ -3,7 +3,6 @@
 //! Requests from a removed node are rejected, because it would only disrupt the others.
 
 use std::future::ready;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
@@ -92,7 +91,8 @@ async fn hello(inner: &Inner, from: &str, route: Route) -> Answer {
     let is_initialized = inner.raft.is_initialized().await.unwrap_or(true);
     let recorded = inner.expected(from);
     let rules = Rules::LATEST.number();
-    Answer::Hello { is_initialized, incarnation: inner.incarnation, recorded, rules }
+    let (incarnation, hears_leader) = (inner.incarnation, inner.hears_leader());
+    Answer::Hello { is_initialized, incarnation, recorded, rules, hears_leader }
 }
 
 async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) -> Answer {
@@ -106,13 +106,13 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
         Request::Append(rpc) => {
             let answer = inner.raft.append_entries(rpc).await;
             if answer.as_ref().is_ok_and(|it| !matches!(it, AppendEntriesResponse::HigherVote(_))) {
-                inner.leader_heard.fetch_add(1, Ordering::Relaxed);
+                inner.note_leader_heard();
             }
             Answer::Append(answer)
         }
         Request::Vote(rpc) => Answer::Vote(inner.raft.vote(rpc).await),
         Request::Snapshot(rpc) => {
-            inner.leader_heard.fetch_add(1, Ordering::Relaxed);
+            inner.note_leader_heard();
             if rpc.offset == 0 && needs_archive(&rpc.data) {
                 let (applied, snapshot) =
                     (Arc::clone(&inner.applied), rpc.meta.snapshot_id.clone());

@@ -125,7 +125,10 @@ pub(super) fn status_now(inner: &Inner) -> RaftStatus {
             .voted_for()
             .filter(|_| metrics.current_term > 0)
             .map(name),
-        leader: metrics.current_leader.map(name),
+        leader: metrics
+            .current_leader
+            .filter(|it| *it == inner.me || !inner.misses_leader())
+            .map(name),
         commit_index: last_applied,
         last_applied,
         last_log: metrics.last_log_index.unwrap_or(0),

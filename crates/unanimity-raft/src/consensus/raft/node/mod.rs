@@ -2,7 +2,7 @@
 //!
 //! The caller supplies the transport, and passes the node's handler to it. Each part runs as a
 //! task: `proposer` sends this process's calls, `leader` writes entries, `reader` determines which
-//! entry a read must wait for, `health` monitors the quorum and prevents needless elections,
+//! entry a read must wait for, `health` monitors the quorum, `elections` prevents needless ones,
 //! `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data.
 //! Invariants:
 //! - A call returns immediately. Every wait is bounded, and ends when the node stops.
@@ -10,6 +10,7 @@
 //! - When `close` returns, all tasks have exited and the data directory is unlocked.
 
 mod bootstrap;
+mod elections;
 mod health;
 mod incarnations;
 pub(super) mod leader;
@@ -128,8 +129,8 @@ pub(super) struct Inner {
     pub(super) backup: Mutex<Option<BackupStream>>,
     /// The move step that a client is sending.
     pub(super) step: Mutex<Option<PartialStep>>,
-    /// Incremented on every message from the leader.
-    pub(super) leader_heard: AtomicU64,
+    /// How long this process has run since the last message from a leader.
+    silence_micros: AtomicU64,
     /// Set during a leadership transfer, when nothing may be written.
     pub(super) is_transferring: AtomicBool,
     /// Set once the process is leaving, so that its session is not renewed.
@@ -175,7 +176,7 @@ impl Inner {
     pub(super) fn leader(&self) -> Option<(Number, PeerAddress)> {
         let server = self.raft.server_metrics();
         let server = server.borrow();
-        let leader = server.current_leader?;
+        let leader = server.current_leader.filter(|it| *it == self.me || !self.misses_leader())?;
         let member = server.membership_config.membership().get_node(&leader);
         self.peers.address_of(leader, member).map(|address| (leader, address))
     }
@@ -292,6 +293,8 @@ impl RaftNode {
         let raft = Raft::new(me, config, peers.clone(), log.clone(), state).await;
         let raft = raft.map_err(|error| RaftError::Stopped(error.to_string()))?;
         let (submissions, submitted) = mpsc::channel(SUBMISSIONS_MAX);
+        // A process that has just started was not suspended.
+        let silence_micros = AtomicU64::new(elections::micros(options.election_timeout));
         let inner = Arc::new(Inner {
             options,
             me,
@@ -310,14 +313,14 @@ impl RaftNode {
             state: watch::Sender::new(State::Healthy),
             backup: Mutex::default(),
             step: Mutex::default(),
-            leader_heard: AtomicU64::new(0),
+            silence_micros,
             is_transferring: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
             retirement: port::Retirement::default(),
         });
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
-            spawn_boxed(inner.clone().until_ended(health::allow_elections(inner.clone()))),
+            spawn_boxed(inner.clone().until_ended(elections::run(inner.clone()))),
             spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
             spawn_boxed(proposer::run(Arc::clone(&inner))),
             spawn_boxed(reader::run(Arc::clone(&inner))),
