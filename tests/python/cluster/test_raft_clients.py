@@ -282,3 +282,18 @@ async def test_a_service_becomes_a_client_if_its_node_is_rejected_later(
             await until(lambda: raft.state == "client")
             await until(lambda: raft.propose_coordination_decision("t1", "COMMIT", {}))
             assert (await service.coordinate_transaction(request("t2"))).success
+
+
+async def test_a_client_keeps_working_if_the_node_that_it_takes_over_was_removed(
+    tmp_path: Path, ledgers, caplog
+) -> None:
+    with RaftCluster(tmp_path, **CALM) as cluster:
+        leader = cluster.leader()
+        holder = cluster.others(leader)[0]
+        raft = RaftConsensusService(**holder.options)
+        async with raft, CoordinationService(ledgers, raft, journal="memory:") as service:
+            leader.ask("remove", holder.node_id)
+            holder.kill()
+            await until(lambda: "was removed from this cluster" in caplog.text)
+            assert (await service.coordinate_transaction(request("t1"))).success
+            assert raft.state == "client"

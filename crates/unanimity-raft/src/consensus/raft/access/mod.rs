@@ -130,7 +130,7 @@ impl ClusterAccess {
                 task: Mutex::default(),
             });
             if let Some(local) = local {
-                access.adopt(local);
+                access.use_node(&access.local.get_or_init(|| local).node);
             }
             let task = access.options.runtime.spawn_boxed(Arc::clone(&access).run(takes_over));
             *lock(&access.task) = Some(task);
@@ -185,7 +185,39 @@ impl ClusterAccess {
         tokio::select! {
             biased;
             _ = is_closed.wait_for(|it| *it) => {}
-            () = async { self.outlive_node().await; self.follow().await } => {}
+            () = self.supervise() => {}
+        }
+    }
+
+    async fn supervise(self: &Arc<Self>) {
+        if let Some(RunningNode { node, .. }) = self.local() {
+            // A node that was taken over may be behind, rejected, or waiting to be added.
+            let is_usable = !self.is_client()
+                || tokio::select! {
+                    is_usable = self.switch_once_usable(node) => is_usable,
+                    () = self.follow() => false,
+                };
+            if is_usable {
+                self.outlive(node).await;
+            }
+        }
+        self.follow().await;
+    }
+
+    /// Returns false if the node stops first.
+    async fn switch_once_usable(self: &Arc<Self>, node: &Arc<RaftNode>) -> bool {
+        let (inner, id) = (&node.inner, &self.options.raft.node_id);
+        let _ = timeout(ACCEPTANCE_PATIENCE, inner.check_acceptance()).await;
+        loop {
+            if let Some(reason) = stop_reason(node) {
+                report_stopped(id, &reason);
+                return false;
+            }
+            if inner.has_member(id) && inner.leader().is_some() {
+                self.use_node(node);
+                return true;
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -195,14 +227,15 @@ impl ClusterAccess {
         }
     }
 
-    async fn take_over(self: &Arc<Self>) {
+    async fn take_over(&self) {
         let (id, mut has_warned) = (&self.options.raft.node_id, false);
         while !*self.is_closed.borrow() {
             if self.options.is_data_free() {
                 match self.options.open().await {
                     Ok(local) => {
                         tracing::info!(node = %id, "took this node over");
-                        return self.adopt(local);
+                        self.local.get_or_init(|| local);
+                        return;
                     }
                     Err(AccessError::Setup(SetupError::Bind { is_in_use: true, .. })) => {}
                     Err(error) => {
@@ -218,16 +251,14 @@ impl ClusterAccess {
     }
 
     /// Sends all further calls to this node. Calls in progress finish as those of a client.
-    fn adopt(self: &Arc<Self>, local: RunningNode) {
-        let node = Arc::clone(&self.local.get_or_init(|| local).node);
-        self.route.send_replace(Route::Node(Arc::clone(&node)));
+    fn use_node(self: &Arc<Self>, node: &Arc<RaftNode>) {
+        self.route.send_replace(Route::Node(Arc::clone(node)));
         self.notify(None);
-        ReplicatedLog::listen(&*node, Arc::new(NodeListener(Arc::downgrade(self))));
+        ReplicatedLog::listen(&**node, Arc::new(NodeListener(Arc::downgrade(self))));
     }
 
     /// Returns once this process no longer has a working node, and may be a client.
-    async fn outlive_node(&self) {
-        let Some(RunningNode { node, .. }) = self.local() else { return };
+    async fn outlive(&self, node: &RaftNode) {
         node.inner.ended().await;
         let _ = self.outlives_node.subscribe().wait_for(|it| *it).await;
         if let Some(Err(error)) = stop_reason(node).map(|reason| self.become_client(&reason)) {

@@ -25,8 +25,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PORT_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a starting client waits for the nodes to accept or reject it.
 const GREETING_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a worker waits for a sibling of an earlier release to exit, as it does in a reload.
-const UPGRADE_PATIENCE: Duration = Duration::from_secs(20);
+/// How long a worker that cannot be a client waits for its sibling to exit. After a reload, that
+/// one may have an earlier release or other credentials.
+const RELOAD_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The options of a process's node, whichever process runs it.
 pub(super) struct Options {
@@ -44,9 +45,10 @@ impl Options {
     pub(super) async fn start(&mut self, role: Role) -> Result<Started, AccessError> {
         if role == Role::Client {
             let remote = self.remote()?;
-            return match obstacle_of(&remote).await {
-                Some(_) => Err(self.client_error(&remote)),
-                None => Ok(Started::Client { remote, takes_over: false }),
+            return if is_refused(&remote).await {
+                Err(self.client_error(&remote))
+            } else {
+                Ok(Started::Client { remote, takes_over: false })
             };
         }
         self.raft.check()?;
@@ -99,16 +101,14 @@ impl Options {
                 continue;
             }
             let (remote, takes_over) = (self.remote()?, has_same_data && role == Role::Worker);
-            match obstacle_of(&remote).await {
-                None => {
-                    self.warn_if_stopped(&remote).await;
-                    return Ok(Started::Client { remote, takes_over });
-                }
-                Some(Failure::Outdated) if takes_over && began.elapsed() < UPGRADE_PATIENCE => {
-                    sleep(POLL_INTERVAL * 4).await;
-                }
-                Some(_) => return Err(self.client_error(&remote)),
+            if !is_refused(&remote).await {
+                self.warn_if_stopped(&remote).await;
+                return Ok(Started::Client { remote, takes_over });
             }
+            if !takes_over || began.elapsed() >= RELOAD_PATIENCE {
+                return Err(self.client_error(&remote));
+            }
+            sleep(POLL_INTERVAL * 4).await;
         }
     }
 
@@ -169,9 +169,8 @@ impl Options {
     }
 }
 
-/// Why the client cannot work with the nodes that respond. Unreachable nodes are no obstacle.
-async fn obstacle_of(remote: &Remote) -> Option<Failure> {
-    let failures = timeout(GREETING_PATIENCE, remote.obstacles()).await.ok()?;
-    let refusals = failures.into_iter().filter(|it| !matches!(it, Failure::Unavailable(_)));
-    refusals.max_by_key(|it| *it == Failure::Outdated)
+/// Whether some node rejects the client, and none accepts it. Unreachable nodes do not count.
+async fn is_refused(remote: &Remote) -> bool {
+    let failures = timeout(GREETING_PATIENCE, remote.obstacles()).await.unwrap_or_default();
+    failures.iter().any(|it| !matches!(it, Failure::Unavailable(_)))
 }
