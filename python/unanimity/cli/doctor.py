@@ -106,10 +106,11 @@ def _findings(arguments: Namespace) -> Iterator[Finding]:
         found = list(_file_and_journal(arguments, path))
     if has_cluster and config.consensus.algorithm != "local":
         found += cluster_findings(config)
+    if config is not None:
+        found += zookeeper_findings(config)
     yield from found
     yield from _health_findings(problems, {it.check for it in found if it.severity == "bad"})
     if config is not None:
-        yield from zookeeper_findings(config, problems)
         yield from (warning("durability", *found) for found in durability_warnings(config))
         yield from (note("configuration", text) for text in notes_on(config, lacking=lacking))
     yield from certificate_findings()

@@ -15,9 +15,10 @@ from .._base.formatting import command
 from .._base.paths import is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of
-from .._coordination.builders import is_shared
-from .._exceptions import UnanimityError
-from .._observe.health import Problem
+from .._coordination.builders import is_shared, lock_manager_of
+from .._exceptions import ConfigError, UnanimityError
+from .._observe.health import name_of
+from .._operate.control.health import probe_manager
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
 from .raft import configured_status, default_arguments
@@ -102,18 +103,21 @@ def _is_local(address: str) -> bool:
     return address.startswith(("127.", "[::1]:", "localhost:"))
 
 
-def zookeeper_findings(config: CoordinationConfig, problems: list[Problem]) -> Iterator[Finding]:
-    """Report that ZooKeeper has responded to its probe. A failure is among the `problems`."""
-    locks = config.lock_manager
-    is_used = is_shared(config) and locks.backend != "postgres"
-    if is_used and all(it.part != "lock_manager" for it in problems):
-        servers, root = locks.zookeeper.connection_string, locks.zookeeper.lock_root_path
-        session = locks.zookeeper.session_timeout_ms / 1000
-        yield ok(
-            "lock manager",
-            f"ZooKeeper responds at {servers}; the locks are in {root}, and the requested session "
-            f"timeout is {session:g} s",
-        )
+def zookeeper_findings(config: CoordinationConfig) -> Iterator[Finding]:
+    """Check that ZooKeeper responds, if it holds the locks."""
+    locks = config.lock_manager.zookeeper
+    if not is_shared(config) or config.lock_manager.backend == "postgres":
+        return
+    try:
+        manager = lock_manager_of(config)
+    except ConfigError:
+        # The notes on the configuration report this.
+        return
+    if problems := asyncio.run(probe_manager(name_of("lock_manager", manager), manager)):
+        yield bad("lock manager", str(problems[0]), "start ZooKeeper, or fix the network to it")
+    else:
+        what = f"ZooKeeper responds at {locks.connection_string}"
+        yield ok("lock manager", f"{what}; the locks are in {locks.lock_root_path}")
 
 
 def _secret(file: Path) -> Iterator[Finding]:

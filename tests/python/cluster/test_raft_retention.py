@@ -14,6 +14,7 @@ from ledger import request
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore
+from unanimity.stores import PostgresStore
 from waiting import until
 
 APP = """
@@ -171,3 +172,24 @@ async def _replace_services_until_removed(config) -> None:
             return await service.get_coordination_status("t1") is None
 
     await until(is_removed)
+
+
+async def test_a_restore_begins_a_new_interval(config, request) -> None:
+    async def notes() -> list:
+        is_file = config["journal"].endswith(".db")
+        store = (SqliteStore if is_file else PostgresStore)(config["journal"], name="journal")
+        try:
+            return await store.fetch("SELECT key FROM journal_meta WHERE key LIKE 'retention %'")
+        finally:
+            await store.close()
+
+    async with memory_service(config, retention={"retention_interval_seconds": 1}):
+        await until(notes)
+    await run(f"backup copy --journal {config['journal']}")
+    if config["journal"].endswith(".db"):
+        config["journal"] = "restored.db"
+    else:
+        server = request.getfixturevalue("postgres")
+        config["journal"] = server.dsn(server.create_database())
+    await run(f"restore copy --journal {config['journal']}")
+    assert await notes() == []

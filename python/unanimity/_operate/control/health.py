@@ -48,7 +48,7 @@ async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
                 dsn = locks.postgres.connection_string or database
                 probes.append(probed("lock_manager", name, partial(_query, dsn)))
             else:
-                probes.append(_probe_manager(name, manager))
+                probes.append(probe_manager(name, manager))
     with suppress(ConfigError):
         if bus.backend in ("postgres", "nats"):
             # Opening a bus would create its tables or its stream.
@@ -60,7 +60,8 @@ async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
     return [it for found in await asyncio.gather(*probes) for it in found]
 
 
-async def _probe_manager(name: str, manager: Any) -> list[Problem]:
+async def probe_manager(name: str, manager: Any) -> list[Problem]:
+    """Call the server of a lock manager, and close the manager."""
     try:
         return await probed(
             "lock_manager", name, partial(manager.check_lock_status, "unanimity.probe")
