@@ -66,6 +66,10 @@ impl Logged {
 }
 
 impl Consensus for Logged {
+    fn is_built_in(&self) -> bool {
+        self.consensus.is_built_in()
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,

@@ -405,6 +405,12 @@ impl AnswerSink for JournalListener {
         }
     }
 
+    fn projection_changed(&self, is_restarted: bool) {
+        if let Some(core) = self.0.upgrade() {
+            core.projection_changed(is_restarted);
+        }
+    }
+
     fn owner_died(&self) {
         if let Some(core) = self.0.upgrade() {
             core.recover(super::recovery::reports::Collector::new(None));
@@ -425,6 +431,7 @@ impl AnswerSink for JournalListener {
 
     fn notifications_lost(&self) {
         if let Some(core) = self.0.upgrade() {
+            core.signals.wake_all();
             core.post_work(|state, core| state.step_all_runs(core, &RunInput::Notified(u64::MAX)));
         }
     }

@@ -15,6 +15,7 @@ use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::lock_block::is_ticket;
 use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
@@ -64,6 +65,8 @@ pub(crate) struct EngineState {
     pub(crate) marker_cleanup: MarkerCleanup,
     pub(crate) key_order: KeyOrder,
     pub(crate) projection_waits: ProjectionWaits,
+    /// The results of the hops that have just finished.
+    pub(crate) hop_results: HashMap<CoordinationId, Value>,
     pub(crate) outages: Outages,
     pub(crate) step_outages: StepOutages,
     pub(crate) followers: Followers,
@@ -113,7 +116,7 @@ impl EngineState {
             }
             Message::MachineInput { key, input } => {
                 if self.call_ends(core, key, &input) {
-                    self.machine_input(core, key, input);
+                    self.gather_or_step(core, key, input);
                 }
             }
             Message::LocksAnswered { key, requester, result } => {
@@ -207,6 +210,9 @@ impl EngineState {
             entry.pending_effects = effects.into();
         } else {
             entry.pending_effects.extend(effects);
+        }
+        if entry.gathered.is_releasing {
+            return;
         }
         if entry.pending_record.is_none() {
             self.pump(core, key);
@@ -385,6 +391,7 @@ impl EngineState {
             entry.answer(core, waiters, outcome);
         }
         if is_finished {
+            self.keep_hop_result(core, key);
             self.reports.update(&self.table, key);
         }
         // Deliveries that continue after the response need no permit.

@@ -41,7 +41,7 @@ mod visibility;
 mod workflows;
 
 pub use admission::intake::too_large;
-pub use choreography::with_hops;
+pub use choreography::{SLIP_PREFIX, with_hops};
 pub use error::{EngineError, EngineReply};
 #[doc(hidden)]
 pub use operator::queries::LIST_WAIT;

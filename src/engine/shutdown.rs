@@ -197,7 +197,7 @@ impl Coordinator {
         self.core.timer.notify_one();
         self.core.attendance.wanted.notify_one();
         // A task that registers later sees that the engine is closed.
-        self.core.signals.appended.notify_waiters();
+        self.core.signals.wake_all();
         self.stop();
     }
 

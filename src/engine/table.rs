@@ -24,6 +24,7 @@ use super::core::Core;
 use super::locks::locking::HeldLocks;
 use super::operator::commands::{Command, Postponed};
 use super::recovery::followers::Follower;
+use super::stores::gathered_results::Gathered;
 use super::visibility::Standing;
 use super::workflows::outgoing::Link;
 
@@ -117,6 +118,7 @@ pub(crate) struct Entry {
     pub(crate) is_nested: bool,
     /// The number of calls to stores that are in flight.
     pub(crate) calls: u32,
+    pub(crate) gathered: Gathered,
     /// The permit state.
     pub(crate) permit: Permit,
     /// Whether the state machine has been started and reported to observers.
@@ -156,6 +158,7 @@ impl Entry {
             recorded_at: None,
             is_nested: false,
             calls: 0,
+            gathered: Gathered::default(),
             permit: Permit::None,
             is_begun: false,
             is_commit_unsent: false,

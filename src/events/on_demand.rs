@@ -12,7 +12,9 @@ use super::in_process::InProcessEventBus;
 use super::journal::JournalEventBus;
 #[cfg(feature = "postgres")]
 use super::postgres::{PostgresBusOptions, PostgresEventBus};
-use super::{BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
+use super::{
+    BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
+};
 use crate::base::sync::lock;
 
 /// A hop waits for room in the next queue, so this must exceed the number of open sagas.
@@ -103,10 +105,10 @@ impl OnDemandEventBus {
     fn with<T: 'static>(
         &self,
         reply: BusReply<T>,
-        call: impl FnOnce(&dyn EventBus, BusReply<T>) + Send + 'static,
+        call: impl FnOnce(Arc<dyn EventBus>, BusReply<T>) + Send + 'static,
     ) {
         let work = move |bus: Opened| match bus {
-            Ok(bus) => call(&*bus, reply),
+            Ok(bus) => call(bus, reply),
             Err(error) => reply.send(Err(error)),
         };
         if let Some(state_now) = self.inner.state_now() {
@@ -130,8 +132,12 @@ impl EventBus for OnDemandEventBus {
         true
     }
 
-    fn publish(&self, event: super::BusEvent, reply: BusReply<()>) {
+    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
         self.with(reply, move |bus, reply| bus.publish(event, reply));
+    }
+
+    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
+        self.with(reply, move |bus, reply| bus.publish_both(first, second, reply));
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
@@ -163,7 +169,6 @@ impl EventBus for OnDemandEventBus {
 mod tests {
     use super::*;
     use crate::base::reply::answer_of;
-    use crate::events::BusEvent;
     use crate::model::value::Value;
 
     #[test]

@@ -343,7 +343,9 @@ impl Observer for Tally {
     fn observe(&self, of: &Observation<'_>) {
         let took = of.duration;
         match &of.act {
-            Activity::Began { is_resumed: true, .. } => increment(&self.recovered),
+            Activity::Began { is_resumed: true, request } if request.root.is_none() => {
+                increment(&self.recovered);
+            }
             Activity::Call { call, store, .. } => {
                 self.note_call(call.as_str(), store, took, of.ending != Ending::Done);
             }

@@ -206,16 +206,16 @@ TABLE = (
         "performance.max_concurrent_coordinations",
         _COUNT,
         "The maximum number of coordinations that run concurrently. Others wait in a queue. "
-        "Coordinations that are waiting for locks do not count.",
+        "A coordination does not count while it only waits, for example for a lock.",
         100,
     ),
     Key(
         "performance.coordination_worker_threads",
         Kind("integer", 1, 1_024),
-        "The maximum number of threads that run synchronous store methods. Steps and event "
-        "handlers use a separate pool of the same size. The Rust engine has two worker threads of "
-        "its own, or one if this is 1. For a service created with no `config` or with a plain "
-        "mapping, the default is 16.",
+        "The maximum number of threads that run the synchronous methods of each store. Steps and "
+        "event handlers use separate pools of the same size. If this is 1, all stores share their "
+        "pools. The Rust engine has two worker threads of its own, or one if this is 1. For a "
+        "service created with no `config` or with a plain mapping, the default is 16.",
         20,
     ),
     Key(

@@ -10,6 +10,7 @@ from __future__ import annotations
 from asyncio import Future
 from collections.abc import Callable, Iterable
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._backends.locks import LockInfo
@@ -176,16 +177,34 @@ class ServiceInspection:
             raise InvalidRequest(
                 f"limit must be an integer between 1 and {LATENCY_COORDINATIONS_MAX}, got {limit}"
             )
-        chosen = history_filter(_ENDED, coordination_type, store, since, limit, outline=True)
+        chosen = history_filter(
+            _ENDED, coordination_type, store, since, limit, outline=True, omits_hops=True
+        )
         return Latency(await self._history_rows(chosen, CoordinationRecord.from_engine))
 
     async def overview(self) -> Overview:
         """Count the coordinations in each state, and list the most recent coordinations."""
         from .._observe.history.overview import Overview
+        from .._observe.history.records import (
+            ALL,
+            CoordinationRecord,
+            History,
+            history_filter,
+            without_hops,
+        )
 
         status = await self._call_coordinator(Coordinator.journal_status)
-        latest = await self.history(limit=_OVERVIEW_COORDINATIONS)
-        return Overview(status, await self.list_active_coordinations(), latest)
+        read = partial(self._history_rows, make=CoordinationRecord.from_engine)
+        chosen = partial(history_filter, None, None, None, None)
+        latest = History(await read(chosen(_OVERVIEW_COORDINATIONS, omits_hops=True)))
+        active = await self.list_active_coordinations()
+        # The id of every step of a choreographed saga has this character.
+        if any("~" in id for id in active):
+            records = await read(chosen(ALL, only_open=True, outline=True))
+            hops = {it.coordination_id for it in records}
+            hops -= {it.coordination_id for it in without_hops(records)}
+            active = [id for id in active if id not in hops]
+        return Overview(status, active, latest)
 
     async def watch(
         self,

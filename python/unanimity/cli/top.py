@@ -81,7 +81,9 @@ class _Monitor:
 
     def _recent_rate(self) -> float:
         now = datetime.now(timezone.utc)
-        chosen = history_filter(None, None, None, now - _RECENT, _RECENT_MAX, outline=True)
+        chosen = history_filter(
+            None, None, None, now - _RECENT, _RECENT_MAX, outline=True, omits_hops=True
+        )
         recent = self.deployment.reader.history(chosen)
         if len(recent) < _RECENT_MAX:
             return len(recent) / _RECENT.total_seconds()

@@ -66,7 +66,10 @@ impl Core {
             }
             CoordinationType::SagaOrchestration => {
                 let can_undo = |operation: &Operation| self.can_compensate_hop(request, operation);
-                let plan = self.saga_plan(request, can_undo)?;
+                let mut plan = self.saga_plan(request, can_undo)?;
+                // A resumed hop still asks, because an earlier release may have proposed for it.
+                let is_built_in = self.ports.consensus.as_ref().is_some_and(|it| it.is_built_in());
+                plan.consensus &= !(is_built_in && request.root.is_some());
                 Coordination::Saga(Box::new(Saga::new(assignment, plan, now)))
             }
             CoordinationType::EventualConsistency => {

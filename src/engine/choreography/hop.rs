@@ -24,8 +24,10 @@ use crate::protocol::choreography::Route;
 use super::slip::{Failure, NO_REASON, Next, RoutingSlip};
 use crate::engine::Found;
 use crate::engine::core::{Core, Message};
+use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::planted::Bug;
+use crate::engine::table::{Entry as TableEntry, SlotKey};
 
 /// The operation keys that are used only for routing.
 const ROUTE_KEYS: [&str; 4] = ["on", "emits", "depends_on", "pivot"];
@@ -38,7 +40,7 @@ const BUSY: [&str; 4] = [
     "store.paused",
 ];
 
-/// The code of a compensation that an operator has abandoned. That of a parked one differs.
+/// The code of a compensation that an operator has abandoned under version 0.4.0.
 const ABANDONED: &str = "transaction.resolved";
 
 /// A slip that this process is handling, with the reply that acknowledges it on the bus.
@@ -171,19 +173,25 @@ impl Core {
             let next = hop.slip.clone().back();
             return self.forward(hop, next, None);
         }
-        let reply = self.reply(move |core, found: Result<Option<Found>, _>| {
+        let reply = self.reply(move |core, found: Result<Option<Value>, EngineError>| {
             let result = match found {
-                Ok(Some(found)) => found.stored.steps.into_iter().next().and_then(|s| s.result),
-                Ok(None) => None,
+                Ok(result) => result.unwrap_or_default(),
                 Err(error) => return hop.reply.send(failed(error)),
             };
-            let result = result.unwrap_or_default();
             let operation = hop.operation_id();
             let event = emitted(&hop, &operation, &result);
             let next = hop.slip.clone().done(&hop.route, &operation, result);
             core.forward(hop, next, Some(event));
         });
-        self.describe(id, reply);
+        self.post_request(reply, move |state, core, reply| match state.hop_results.get(&id) {
+            Some(result) => reply.send(Ok(Some(result.clone()))),
+            None => {
+                let result_of = |found: Result<Option<Found>, EngineError>| {
+                    Ok(found?.and_then(|it| it.stored.steps.into_iter().next()?.result))
+                };
+                state.find(core, &id, reply.from_answer(result_of));
+            }
+        });
     }
 
     /// Publishes the next message, then acknowledges the slip.
@@ -197,15 +205,23 @@ impl Core {
         let published = Reply::new(move |answer: Result<(), EventBusError>| {
             reply.send(answer.map_or_else(failed, |()| Handled::Done));
         });
-        let Some(first) = emitted else { return bus.publish(following, published) };
-        let then = Arc::clone(&bus);
-        bus.publish(
-            first,
-            Reply::new(move |answer: Result<(), EventBusError>| match answer {
-                Ok(()) => then.publish(following, published),
-                Err(error) => published.send(Err(error)),
-            }),
-        );
+        match emitted {
+            Some(first) => bus.publish_both(first, following, published),
+            None => bus.publish(following, published),
+        }
+    }
+}
+
+impl EngineState {
+    /// Keeps the result of a hop that has just responded, until its slips have taken it.
+    pub(crate) fn keep_hop_result(&mut self, core: &Core, key: SlotKey) {
+        let is_hop = |entry: &&TableEntry| entry.machine.request().root.is_some();
+        let Some(entry) = self.table.get(key).filter(is_hop) else { return };
+        let step = entry.machine.view().steps.into_iter().next();
+        let id = entry.id().clone();
+        self.hop_results.insert(id.clone(), step.and_then(|it| it.result).unwrap_or_default());
+        // The responses have already queued their work.
+        core.post_work(move |state, _| drop(state.hop_results.remove(&id)));
     }
 }
 

@@ -14,11 +14,12 @@
 //! until this process has subscribed to the saga's outcome.
 
 mod hop;
+mod set_aside;
 mod slip;
 mod whole;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
@@ -35,6 +36,7 @@ use crate::model::time::Timestamp;
 use crate::protocol::choreography::{Route, is_first_attempt};
 
 pub(crate) use self::hop::operation_with_compensation;
+pub use self::slip::SLIP_PREFIX;
 use self::slip::{ENDED, Next, RoutingSlip};
 pub(crate) use self::whole::is_choreographed;
 pub use self::whole::with_hops;
@@ -57,6 +59,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     has_begun: AtomicBool,
+    /// Whether slips may have been set aside on the bus.
+    has_set_aside: AtomicBool,
+    /// The type of the outcomes that are addressed to this process, once it receives them.
+    reply_to: OnceLock<String>,
     ids: Mutex<Vec<SubscriptionId>>,
     first_slips: Mutex<FirstSlips>,
 }
@@ -75,7 +81,7 @@ impl EventHandler for HopHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let Some(core) = self.0.upgrade() else { return };
         match RoutingSlip::from_event(&delivery.event) {
-            Ok(slip) => core.start_hop(slip, reply),
+            Ok(slip) => core.start_hop(slip, core.setting_aside(reply)),
             Err(message) => reply.send(Handled::Failed { message }),
         }
     }
@@ -158,6 +164,8 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             timeout: HOP_TIMEOUT,
         };
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));
+    let own_kind = slip::ended_for(core.ports.journal.instance());
+    let own = subscription(own_kind.clone(), None, Arc::new(EndHandler(Weak::clone(&weak))));
     let stores = core.ports.stores.iter();
     let mut hops: Vec<SubscribeRequest> = stores
         .filter(|(name, ..)| core.runs_hops_of(name))
@@ -166,6 +174,9 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))))
         })
         .collect();
+    if bus.has_partitions() && !hops.is_empty() {
+        core.ports.runtime.spawn_boxed(set_aside::run(Weak::clone(&weak), Arc::clone(bus)));
+    }
     // A private bus drops a slip that has no subscriber yet.
     let mut required = if bus.is_private() { std::mem::take(&mut hops) } else { Vec::new() };
     required.push(ended);
@@ -179,6 +190,11 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
         if let Some(core) = core_of_ends.upgrade() {
             lock(&core.subscriptions.first_slips).receives_ends = true;
             core.send_first_slips(&bus_of_ends);
+        }
+        if subscribe(Weak::clone(&core_of_ends), bus_of_ends, own).await
+            && let Some(core) = core_of_ends.upgrade()
+        {
+            core.subscriptions.reply_to.get_or_init(|| own_kind);
         }
     });
     for request in hops {
@@ -244,7 +260,8 @@ impl EngineState {
             Ok(route) => route,
             Err(error) => return log_unsent(&saga.id, &error.to_string()),
         };
-        let slip = RoutingSlip::first(saga, attempt, entry.begin_time());
+        let mut slip = RoutingSlip::first(saga, attempt, entry.begin_time());
+        slip.reply_to = core.subscriptions.reply_to.get().cloned();
         let is_first = !entry.locks.is_resumed && is_first_attempt(attempt);
         if is_first || !core.has_all_hops() {
             return core.send_next(&slip, &Next::Hop(slip.clone()), &route);

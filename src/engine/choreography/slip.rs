@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::events::BusEvent;
 use crate::journal::StoredCoordination;
 use crate::model::decode::Decode;
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
@@ -25,9 +25,17 @@ pub(super) const ENDED: &str = "unanimity.ended";
 
 const BEGAN_AT: &str = "began_at";
 
+/// The type of the outcomes that only this process receives.
+pub(super) fn ended_for(owner: &InstanceId) -> String {
+    format!("{ENDED}:{owner}")
+}
+
+/// Begins the type of a routing slip, and the name of the group that handles it.
+pub const SLIP_PREFIX: &str = "unanimity.step:";
+
 /// The message type of the slips for a store.
 pub(super) fn kind_for(store: &StoreName) -> String {
-    format!("unanimity.step:{store}")
+    format!("{SLIP_PREFIX}{store}")
 }
 
 /// A routing slip: the saga's request and its progress along the route.
@@ -36,6 +44,8 @@ pub(super) struct RoutingSlip {
     pub(super) request: Arc<CoordinationRequest>,
     /// The time in the saga's begin record. Version 0.4.0 drops it when it forwards a slip.
     pub(super) began_at: Option<Timestamp>,
+    /// The type for the outcome, if not [`ENDED`]. Version 0.4.0 drops this too.
+    pub(super) reply_to: Option<String>,
     /// The attempt number with which the slip was sent.
     pub(super) attempt: u32,
     /// The current position on the route.
@@ -104,6 +114,7 @@ impl RoutingSlip {
         Self {
             request,
             began_at: Some(began_at),
+            reply_to: None,
             attempt,
             position: 0,
             work: Work::Execute,
@@ -166,6 +177,7 @@ impl RoutingSlip {
             entry("request", Value::Text(request.into())),
             entry("marks_stops", Value::Bool(self.hashes_hop_ids)),
             self.begin_entry(),
+            entry("reply_to", self.reply_to.as_deref().map_or(Value::Null, Value::from)),
         ]);
         let (attempt, position, work) = (self.attempt, self.position, self.work.as_str());
         Ok(BusEvent {
@@ -194,6 +206,7 @@ impl RoutingSlip {
         Ok(Self {
             request: Arc::new(request),
             began_at: began_at(body),
+            reply_to: text(body, "reply_to").ok(),
             attempt: u32::try_from(number(body, "walk")?).map_err(|error| error.to_string())?,
             position: usize::try_from(number(body, "place")?).map_err(|error| error.to_string())?,
             work: match text(body, "work")?.as_str() {
@@ -290,8 +303,9 @@ fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, String> {
         ])
     });
     let steps = serde_json::to_string(&end.steps).map_err(|error| error.to_string())?;
+    let kind = slip.reply_to.as_deref().unwrap_or(ENDED);
     let body = Value::Map(vec![
-        entry("type", ENDED.into()),
+        entry("type", kind.into()),
         entry("coordination_id", id.as_str().into()),
         entry("success", Value::Bool(end.undone.is_none())),
         entry("undone", undone),
@@ -299,7 +313,7 @@ fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, String> {
         slip.begin_entry(),
     ]);
     let (id, stream) = (slip.message_id(format_args!("{}/end", slip.attempt)), id.to_string());
-    Ok(BusEvent { id, kind: ENDED.to_owned(), stream, body })
+    Ok(BusEvent { id, kind: kind.to_owned(), stream, body })
 }
 
 /// Parses a saga's final event into its id, the time of its begin, and its outcome.
@@ -316,4 +330,35 @@ pub(super) fn read_end(
     };
     let steps = Decode::decode(&text(body, "steps")?).map_err(|error| error.to_string())?;
     Ok((id.map_err(|error| error.to_string())?, began_at(body), RouteEnd { undone, steps }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slip_of_version_0_4_0_is_read_and_continues_in_its_form() {
+        let request = r#"{"id":"o","kind":"saga_choreography","stores":["s"],"operations":[
+            {"id":"pay","body":{"store":"s","type":"do","compensation":null}}],
+            "timeout_us":1000000,"consistency":"strong","metadata":{}}"#;
+        let body = Value::Map(vec![
+            entry("walk", Value::Int(1001)),
+            entry("place", Value::Int(0)),
+            entry("work", "execute".into()),
+            entry("request", request.into()),
+            entry("marks_stops", Value::Bool(true)),
+        ]);
+        let (id, kind, stream) = Default::default();
+        let old = RoutingSlip::from_event(&BusEvent { id, kind, stream, body }).unwrap();
+        let route = Route::check(&old.request, |_| true).unwrap();
+        let end_of = |slip: &RoutingSlip| {
+            let end = slip.event_for(&slip.clone().done(&route, "pay", Value::Null), &route);
+            end.map(|it| (it.id.clone(), it.kind.clone(), read_end(&it).unwrap().1)).unwrap()
+        };
+        assert_eq!(end_of(&old), ("o/1001/end".to_owned(), ENDED.to_owned(), None));
+        let (began_at, reply_to) = (Some(Timestamp(7)), "unanimity.ended:me".to_owned());
+        let new = RoutingSlip { began_at, reply_to: Some(reply_to.clone()), ..old };
+        assert_eq!(RoutingSlip::from_event(&new.to_event(&route).unwrap()).as_ref(), Ok(&new));
+        assert_eq!(end_of(&new), ("o/1001/end@7".to_owned(), reply_to, began_at));
+    }
 }

@@ -56,7 +56,8 @@ pub(crate) struct Gauges {
 }
 
 impl Gauges {
-    fn count(&mut self, entry: &Entry) {
+    /// `is_hop` says that the entry's choreographed saga is counted in its place.
+    fn count(&mut self, entry: &Entry, is_hop: bool) {
         use CoordinationType::{EventSourcing, EventualConsistency};
         let machine = &entry.machine;
         if machine.is_dispatcher() {
@@ -73,6 +74,8 @@ impl Gauges {
             self.parked_operations += (parked.count() + calls) as u64;
         } else if machine.awaits_response() || !entry.is_recorded() || status.is_some() {
             // The caller is still waiting, or this is a workflow run, which may take years.
+        } else if is_hop {
+            // Its saga is running or unfinished.
         } else if matches!(machine.request().kind, EventSourcing | EventualConsistency) {
             // Their callers received a response long ago or need none, and no store has prepared
             // anything.
@@ -90,7 +93,7 @@ impl Gauges {
                 let index = RUN_STATES.iter().position(|state| *state == run.status().state);
                 self.runs[index.unwrap_or(0)] += 1;
             }
-            _ => self.recovering += u64::from(entry.locks.is_resumed),
+            _ => self.recovering += u64::from(entry.locks.is_resumed && !is_hop),
         }
     }
 
@@ -119,8 +122,13 @@ impl Gauges {
 impl EngineState {
     pub(crate) fn gauges(&self, core: &Core) -> Vec<Sample> {
         let mut gauges = Gauges::default();
-        self.table.entries().for_each(|entry| gauges.count(entry));
-        gauges.running = self.permits.busy() as u64;
+        for entry in self.table.entries() {
+            let saga = entry.machine.request().root.as_ref();
+            let is_hop =
+                saga.is_some_and(|it| core.has_all_hops() || self.table.recorded(it).is_some());
+            gauges.count(entry, is_hop);
+        }
+        gauges.running = self.permits.active() as u64;
         gauges.parked_operations += core.signals.parked_projections() as u64;
         gauges.samples(core.clock.now())
     }

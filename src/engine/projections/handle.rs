@@ -72,8 +72,7 @@ impl Coordinator {
         self.query_streams(reply, |streams, reply| streams.projections(reply));
     }
 
-    /// Waits up to `max_wait` for events after a global position. Events from other processes are
-    /// noticed within a tenth of a second.
+    /// Waits up to `max_wait` for events after a global position, from any process.
     pub fn next_events(
         &self,
         after: u64,

@@ -5,12 +5,11 @@
 //!
 //! Invariants: only one of a journal's processes runs a given store's projection at a time. A store
 //! receives the next event only after acknowledging the previous one. A parked projection does not
-//! delay the others. Changes by other processes are detected within [`POLL_INTERVAL`].
+//! delay the others.
 //!
-//! A task polls for changes by other processes: new events and projection progress. It queries the
-//! journal once on behalf of all tasks in this process, so an idle service costs a shared server
-//! one query per interval, however many stores it has. Invariant: a task that registers with
-//! `Signals::appended` before reading the journal is woken by every later change.
+//! The journal reports the changes of other processes: new events and projection progress. Unless
+//! those notifications are sure to arrive, one task also polls on behalf of all others. Invariant:
+//! a task that registers with `Signals` before reading the journal is woken by every later change.
 
 mod handle;
 mod run;
@@ -50,8 +49,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Notifies tasks that are waiting for events or projections.
 #[derive(Default)]
 pub(crate) struct Signals {
-    /// Signals new events, a restarted projection, or changes by other processes.
+    /// Signals new events, or a restarted projection.
     pub(crate) appended: Notify,
+    /// Signals that the position of another process's projection must be read.
+    moved_elsewhere: Notify,
     /// Whether the shared watcher for changes by other processes is running.
     is_watched: AtomicBool,
     /// Signals that one of this process's projections has advanced.
@@ -66,6 +67,12 @@ impl Signals {
     /// How long to wait for `appended` before reading the journal again.
     fn max_wait(&self) -> Duration {
         if self.is_watched.load(Ordering::Relaxed) { WATCHED_INTERVAL } else { POLL_INTERVAL }
+    }
+
+    /// Makes all tasks read the journal.
+    pub(crate) fn wake_all(&self) {
+        self.appended.notify_waiters();
+        self.moved_elsewhere.notify_waiters();
     }
 
     pub(crate) fn parked_projections(&self) -> usize {
@@ -100,6 +107,8 @@ pub(crate) struct ProjectionWaits {
     resumed: Vec<SlotKey>,
     /// The resumed coordinations that the in-flight query is for.
     asked: Vec<SlotKey>,
+    /// Whether another process's projection has changed while nothing was waiting.
+    is_outdated: bool,
 }
 
 impl ProjectionWaits {
@@ -202,6 +211,9 @@ impl EngineState {
                 }
             }
         }
+        if std::mem::take(&mut self.projection_waits.is_outdated) {
+            core.signals.moved_elsewhere.notify_waiters();
+        }
     }
 
     /// Notes that a store's projection is at this position, which may be lower than before.
@@ -231,6 +243,21 @@ impl EngineState {
 }
 
 impl Core {
+    /// Handles a change that another process has made to a projection.
+    pub(crate) fn projection_changed(&self, is_restarted: bool) {
+        self.signals.moved.notify_waiters();
+        if is_restarted {
+            return self.signals.wake_all();
+        }
+        self.post_work(|state, core| {
+            let waits = &mut state.projection_waits;
+            waits.is_outdated = waits.stores.values().all(|it| it.waiting.is_empty());
+            if !waits.is_outdated {
+                core.signals.moved_elsewhere.notify_waiters();
+            }
+        });
+    }
+
     /// The journal's event streams, if it supports them.
     pub(crate) fn streams(&self) -> Result<&dyn Streams, EngineError> {
         self.ports.journal.streams().ok_or_else(|| EngineError::CannotProject {
@@ -242,14 +269,13 @@ impl Core {
 
 /// Starts a task for each store that can apply events.
 pub(crate) fn start(core: &Arc<Core>) {
-    if core.ports.journal.streams().is_none() {
-        return;
-    }
+    let Some(streams) = core.ports.journal.streams() else { return };
     for (store, participant, _) in &core.ports.stores {
         if participant.missing_for(CoordinationType::EventSourcing).is_none() {
             let task = run::Projector::new(core, store.clone(), Arc::clone(participant));
             core.ports.runtime.spawn_boxed(task.run());
             if !core.signals.is_watched.swap(true, Ordering::Relaxed) {
+                streams.listen();
                 let (signals, journal) =
                     (Arc::clone(&core.signals), Arc::clone(&core.ports.journal));
                 core.ports.runtime.spawn_boxed(watch_journal(
@@ -267,11 +293,15 @@ async fn watch_journal(core: Weak<Core>, signals: Arc<Signals>, journal: Arc<dyn
     let mut known = None;
     while Core::running(&core).is_some() {
         let Some(streams) = journal.streams() else { return };
+        if streams.is_notified() {
+            tokio::time::sleep(WATCHED_INTERVAL).await;
+            continue;
+        }
         match answer_of(|reply| streams.progress(reply)).await {
             Ok(found) if known.as_ref() == Some(&found) => {}
             Ok(found) => {
                 known = Some(found);
-                signals.appended.notify_waiters();
+                signals.wake_all();
             }
             Err(JournalError::Closed) => return,
             // The tasks that need the journal report the error.

@@ -48,6 +48,8 @@ pub(super) struct Projector {
     /// The projection while this process owns it, with the position that the store has
     /// acknowledged.
     owned: Option<Projection>,
+    /// Whether another process ran the projection at the last poll.
+    is_elsewhere: bool,
     /// The most recently saved position.
     written: u64,
     write_at: Instant,
@@ -72,6 +74,7 @@ impl Projector {
             attempts_max: options.projection_attempts_max.max(1),
             backoff: options.backoff(0),
             owned: None,
+            is_elsewhere: false,
             written: 0,
             write_at: Instant::now(),
             claim_at: Instant::now(),
@@ -82,10 +85,11 @@ impl Projector {
     pub(super) async fn run(mut self) {
         loop {
             let signals = Arc::clone(&self.signals);
-            let woken = signals.appended.notified();
-            tokio::pin!(woken);
+            let (woken, moved) = (signals.appended.notified(), signals.moved_elsewhere.notified());
+            tokio::pin!(woken, moved);
             // Register before reading the journal, so that no signal is missed.
             woken.as_mut().enable();
+            moved.as_mut().enable();
             if !self.is_running() {
                 return;
             }
@@ -103,7 +107,8 @@ impl Projector {
             }
             tokio::select! {
                 biased;
-                () = woken => {}
+                () = woken, if !self.is_elsewhere => {}
+                () = moved, if self.is_elsewhere => {}
                 () = tokio::time::sleep(signals.max_wait()) => {}
             }
         }
@@ -123,7 +128,8 @@ impl Projector {
         let streams = self.streams()?;
         let rows = answer_of(|reply| streams.projections(reply));
         let row = rows.await?.into_iter().find(|row| row.store == self.store);
-        if !self.is_owner(row).await? {
+        self.is_elsewhere = !self.is_owner(row).await?;
+        if self.is_elsewhere {
             return Ok(false);
         }
         let Some(projection) = &self.owned else { return Ok(false) };

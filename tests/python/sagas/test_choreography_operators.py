@@ -6,9 +6,18 @@ import json
 import pytest
 
 from operating.cli_process import run
+from operating.console_client import console
 from oracles.five_types import Store, World, no_trouble
 from servers.journal_databases import journal_dsn
-from unanimity import CoordinationService, InvalidRequest, JournalEventBus, Permanent
+from servers.server_places import free_port
+from unanimity import (
+    CoordinationService,
+    InvalidRequest,
+    JournalEventBus,
+    NatsEventBus,
+    Permanent,
+    RaftConsensusService,
+)
 from waiting import PATIENCE, until
 
 
@@ -57,6 +66,7 @@ async def test_the_earlier_steps_are_compensated_after_resolve(world, journal, w
         if way == "no service":
             await world.start()
     assert await end_of(world) == "aborted"
+    assert len(await world.service.history(state="failed")) == 0
     world.added["b"].remove("r0")
     await world.check()
 
@@ -119,8 +129,7 @@ async def test_a_skipped_step_stays_skipped_after_a_restart_and_once_its_store_e
         assert (
             await late.coordinate_transaction(world.request("r1", world.kind, "x", "k"))
         ).success
-    assert world.added["x"] == ["r1"]
-    await world.check()
+    assert (world.added["a"], world.added["x"]) == ([], ["r1"])
 
 
 async def test_a_step_that_may_be_in_another_journal_is_not_skipped(tmp_path):
@@ -147,3 +156,84 @@ async def test_an_id_that_the_journal_has_lost_starts_a_new_saga(tmp_path, is_pa
         world.send("r0", stores="abz")
         await world.check()
         assert sorted(world.calls.elements()) == [(it, "do", "r0") for it in "abz"]
+
+
+async def test_a_saga_is_counted_once_and_shows_its_steps(world, journal):
+    await world.send("done", stores="abz", note="\0 \\u0000")
+    await park(world)
+    overview = await world.service.overview()
+    assert (overview.states, overview.active) == ({"committed": 1, "preparing": 1}, ["r0"])
+    assert [it.coordination_id for it in overview.latest] == ["r0", "done"]
+    assert [(it.coordination_type.value, it.count) for it in await world.service.latency()] == [
+        ("saga_choreography", 1)
+    ]
+    sagas = [it.saga_id for it in await world.service.history()]
+    assert sagas == ["r0"] * 4 + [None] + ["done"] * 3 + [None]
+    timeline = (await world.service.describe("done")).timeline()
+    assert [(it.store, it.what.split()[-1]) for it in timeline][1:-1] == [
+        (store, what) for store in "abz" for what in ("started", "completed")
+    ]
+
+    def pages():
+        with console(journal) as ask:
+            return [ask(path).body for path in ("/coordinations", "/")]
+
+    for page in await asyncio.to_thread(pages):
+        assert "done" in page and "done~" not in page
+    await world.repair()
+    await world.check()
+    await world.restart()
+    await world.check()
+
+
+async def test_a_cluster_counts_a_saga_once_also_in_its_archive(tmp_path):
+    peers = [f"x=127.0.0.1:{free_port()}"]
+    async with (
+        RaftConsensusService(
+            "x", peers, 1_500, 60, data_dir=tmp_path, log_compaction_threshold=20
+        ) as node,
+        World("choreography", [{"consensus_service": node}]) as world,
+    ):
+        await world.start()
+        for number in range(30):
+            await world.send(f"r{number}")
+            assert (await world.service.overview()).states == {"committed": number + 1}
+        await world.check()
+
+
+async def test_another_journal_counts_the_steps_that_it_has_run(tmp_path):
+    async with JournalEventBus(tmp_path / "bus.db") as bus:
+        settings = [{"journal": tmp_path / "shop.db", "event_bus": bus}]
+        async with World("choreography", settings, stores="a") as world:
+            await world.start()
+            stores, journal = {"b": Store("b", world)}, tmp_path / "other.db"
+            async with CoordinationService(stores, event_bus=bus, journal=journal) as other:
+                await world.send("r0", stores="abb", compensation=True)
+                assert (await other.latency()).coordinations == 2
+                assert (await other.overview()).states == {"committed": 2}
+                assert (await world.service.overview()).states == {"committed": 1}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_waiting_steps_do_not_hold_up_their_partition(nats, tmp_path, restarts):
+    async with NatsEventBus(nats.url, stream=f"SLIPS{restarts}", partitions=1) as bus:
+        settings = [{"journal": tmp_path / "journal.db", "event_bus": bus}]
+        async with World("choreography", settings) as world:
+            await world.start()
+            await park(world)
+            gate = world.hang("slow")
+            world.send("slow", stores="b")
+            await world.reached(2)
+            await world.goes_on("b")
+            gate.set()
+            if restarts:
+                await world.restart()
+            await world.repair()
+            await world.check()
+
+        async def is_empty():
+            return not await bus.parked()
+
+        async with World("choreography", settings) as world:
+            await world.start()
+            await until(is_empty, "the slips that were set aside")

@@ -272,8 +272,9 @@ fn for_deliveries(
 ) -> Result<Vec<Record>, Rejection> {
     let settlement = match command {
         Command::Abort => return Err(Rejection::Accepted),
-        Command::Resolve(Decision::Commit) => Settlement::Done,
-        Command::Resolve(Decision::Abort) => Settlement::Abandoned,
+        // Either word settles the compensation of a choreographed saga.
+        Command::Resolve(Decision::Abort) if stored.request.root.is_none() => Settlement::Abandoned,
+        Command::Resolve(_) => Settlement::Done,
     };
     Ok(settle(stored, is_failing, settlement, reason))
 }

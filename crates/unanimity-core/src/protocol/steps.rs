@@ -749,8 +749,23 @@ pub(super) fn redriven(step: usize, reason: Option<String>) -> Effect {
     lazy(Record::Redriven { step: number(step), reason })
 }
 
+/// Whether a step's result only leads to proposing a commit. It is then written with the decision,
+/// because nothing acts on a proposal, and a step whose result was lost in a crash is repeated.
+pub(super) fn is_result_with_proposal(effects: &[Effect]) -> bool {
+    matches!(
+        effects,
+        [
+            Effect::Record { record: Record::StepDone { .. }, .. },
+            Effect::Propose { decision: crate::model::outcome::Decision::Commit }
+        ]
+    )
+}
+
 /// Forces records that must be on disk and are not followed by a forced record in their batch.
 pub(super) fn force_uncovered_records(effects: &mut [Effect]) {
+    if is_result_with_proposal(effects) {
+        return;
+    }
     // Iterate backward, because a forced record also makes earlier records durable.
     let mut is_covered = false;
     for effect in effects.iter_mut().rev() {

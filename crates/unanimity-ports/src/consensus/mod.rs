@@ -63,6 +63,12 @@ pub trait Consensus: Send + Sync {
         self.propose(id, decision, evidence, reply);
     }
 
+    /// Whether this is the package's own cluster. Only a custom service is asked to decide the hops
+    /// of choreographed sagas, for which the journal's first decision is enough.
+    fn is_built_in(&self) -> bool {
+        false
+    }
+
     /// Reads the decision of a coordination.
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>);
 

@@ -188,6 +188,11 @@ impl Claims {
         }
     }
 
+    /// The number of claimed streams.
+    pub fn count(&self) -> usize {
+        self.claimed.len()
+    }
+
     pub fn has(&self, stream: &str) -> bool {
         self.claimed.contains_key(stream)
     }

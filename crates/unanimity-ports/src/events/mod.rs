@@ -194,7 +194,7 @@ impl<T> Lost for Result<T, EventBusError> {
 pub type BusReply<T> = Reply<Result<T, EventBusError>>;
 
 /// Delivers events to subscribers. The module documentation lists the duties of an implementation.
-pub trait EventBus: Send + Sync {
+pub trait EventBus: Send + Sync + 'static {
     /// Whether acknowledged events and groups survive a restart.
     fn is_durable(&self) -> bool;
 
@@ -210,8 +210,19 @@ pub trait EventBus: Send + Sync {
         false
     }
 
+    /// Whether streams share partitions, so that an event in flight holds up other streams too.
+    fn has_partitions(&self) -> bool {
+        false
+    }
+
     /// Publishes an event, and responds once it is stored.
     fn publish(&self, event: BusEvent, reply: BusReply<()>);
+
+    /// Publishes two events in order, in one write if possible.
+    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
+        let then = Arc::clone(&self);
+        self.publish(first, reply.after(move |(), reply| then.publish(second, reply)));
+    }
 
     /// Subscribes, and responds once the subscription is guaranteed to receive all later events.
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>);

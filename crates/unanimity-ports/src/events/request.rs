@@ -5,7 +5,7 @@
 //! while the backlog is locked.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, MutexGuard, mpsc};
 use std::time::Instant;
 
 use tokio::runtime::Handle;
@@ -16,6 +16,7 @@ use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
     Unclaimed,
 };
+use crate::base::reply::{Lost, Reply};
 
 const PUBLISHES_MAX: usize = 65_536;
 
@@ -99,6 +100,37 @@ pub trait BusQueue: Send + Sync + 'static {
 
     /// Signals any other work.
     fn notify_work(&self);
+
+    /// Queues all of these events, or none.
+    fn publish<const N: usize>(&self, events: [(BusEvent, BusReply<()>); N]) {
+        let invalid = events.iter().find_map(|(event, _)| check_event(self.label(), event).err());
+        let mut backlog = self.backlog();
+        let refusal = if let Some(invalid) = invalid {
+            invalid
+        } else if backlog.is_closed {
+            EventBusError::Closed
+        } else if backlog.publishes.len() >= PUBLISHES_MAX {
+            let reason = format!(
+                "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
+                 are acknowledged",
+                Self::WAITING
+            );
+            EventBusError::Refused { bus: self.label().to_owned(), reason }
+        } else {
+            let queued_at = Instant::now();
+            backlog.publishes.extend(events.map(|(event, reply)| Publish {
+                event,
+                reply,
+                queued_at,
+            }));
+            drop(backlog);
+            return self.notify_publish();
+        };
+        drop(backlog);
+        for (_, reply) in events {
+            reply.send(Err(refusal.clone()));
+        }
+    }
 
     /// Stops a member, and removes it once its handlers have responded.
     fn leave(self: &Arc<Self>, member: &Arc<Member>, reply: BusReply<bool>) {
@@ -194,7 +226,7 @@ pub trait BusQueue: Send + Sync + 'static {
 }
 
 /// A bus that keeps its events in a database.
-pub trait DurableBus: Send + Sync {
+pub trait DurableBus: Send + Sync + 'static {
     type Queue: BusQueue;
 
     fn queue(&self) -> &Arc<Self::Queue>;
@@ -212,26 +244,17 @@ impl<B: DurableBus> EventBus for B {
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        if let Err(refusal) = check_event(self.queue().label(), &event) {
-            return reply.send(Err(refusal));
-        }
-        let mut backlog = self.queue().backlog();
-        let refusal = if backlog.is_closed {
-            EventBusError::Closed
-        } else if backlog.publishes.len() >= PUBLISHES_MAX {
-            let reason = format!(
-                "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
-                 are acknowledged",
-                B::Queue::WAITING
-            );
-            EventBusError::Refused { bus: self.queue().label().to_owned(), reason }
-        } else {
-            backlog.publishes.push_back(Publish { event, reply, queued_at: Instant::now() });
-            drop(backlog);
-            return self.queue().notify_publish();
+        self.queue().publish([(event, reply)]);
+    }
+
+    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
+        // Responses are sent in order, so the second one finds the first.
+        let (sender, earlier) = mpsc::channel();
+        let of_first = Reply::new(move |answer| drop(sender.send(answer)));
+        let both = move |answer: Result<(), EventBusError>| {
+            earlier.try_recv().unwrap_or_else(|_| <Result<(), EventBusError>>::lost()).and(answer)
         };
-        drop(backlog);
-        reply.send(Err(refusal));
+        self.queue().publish([(first, of_first), (second, reply.from_answer(both))]);
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {

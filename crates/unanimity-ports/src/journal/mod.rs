@@ -217,6 +217,9 @@ pub trait AnswerSink: Send + Sync {
     /// time the log is read.
     fn events_appended(&self, _through: u64) {}
 
+    /// Called when another process may have advanced, parked or restarted a projection.
+    fn projection_changed(&self, _is_restarted: bool) {}
+
     /// Called when another process has exited and its coordinations can be adopted. Only journals
     /// that are notified of process exits call this.
     fn owner_died(&self) {}
@@ -278,6 +281,9 @@ pub struct HistoryFilter {
     pub asleep: bool,
     /// Include finished tombstones.
     pub tombstones: bool,
+    /// Omit the hops of choreographed sagas that are in this journal. [`Self::matches`] cannot
+    /// tell, so each journal checks this itself.
+    pub omits_hops: bool,
     /// The maximum number of coordinations to return, newest first.
     pub limit: usize,
     /// Omits operation values, metadata and step results.
@@ -343,7 +349,7 @@ pub struct JournalStatus {
     pub engine: String,
     /// The schema version.
     pub schema: u32,
-    /// How many coordinations are in each state.
+    /// How many coordinations are in each state. A choreographed saga stands for its hops.
     pub states: HashMap<TransactionState, u64>,
     /// The processes that have the journal open, including this one.
     pub instances_alive: Vec<InstanceId>,

@@ -13,6 +13,8 @@
 //! 4. At most one live process runs a projection at a time.
 //! 5. A projection's position reaches the disk some time after it is advanced. After a machine
 //!    crash, the stored position may be older than the last one set, but never newer.
+//! 6. New events and changes to projections are reported to the listeners of other processes if
+//!    that is possible. Such a notification is only a hint, and may be lost.
 
 use crate::model::ids::{StoreName, StreamId};
 pub use crate::model::stream::{ParkedProjection, Projection};
@@ -55,6 +57,14 @@ pub trait Streams: Send + Sync {
     /// Returns a counter that increases with new events, and all projections. If neither has
     /// changed since an earlier call, the caller has missed nothing.
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>);
+
+    /// Starts receiving the notifications of other processes, unless the journal always does.
+    fn listen(&self) {}
+
+    /// Whether every other process sends notifications, and they reach this one.
+    fn is_notified(&self) -> bool {
+        false
+    }
 
     /// Every projection that has ever been claimed, ordered by store name.
     fn projections(&self, reply: JournalReply<Vec<Projection>>) {

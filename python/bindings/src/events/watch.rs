@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use unanimity::base::reply::answer_of;
 use unanimity::base::waits::Waits;
+use unanimity::engine::SLIP_PREFIX;
 use unanimity::events::{EventBus, EventBusError, SET_ASIDE, Unclaimed};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -47,7 +48,9 @@ pub(super) async fn run(bus: Weak<dyn EventBus>, waits: Arc<Waits>) {
             if matches!(parked, Err(EventBusError::Closed)) {
                 return;
             }
-            for it in parked.unwrap_or_default() {
+            // `stuck` lists the saga of a slip that was set aside.
+            let parked = parked.unwrap_or_default().into_iter();
+            for it in parked.filter(|it| !it.group.starts_with(SLIP_PREFIX)) {
                 note_parked(&waits, &subject_of(&it.event.id, Some(&it.group)), &it.message);
             }
         }

@@ -257,6 +257,7 @@ pub(crate) fn filter(filter: &Bound<'_, PyDict>) -> PyResult<HistoryFilter> {
         open: item("open")?.map_or(Ok(false), |open| open.extract())?,
         asleep: item("asleep")?.map_or(Ok(false), |asleep| asleep.extract())?,
         tombstones: false,
+        omits_hops: item("omits_hops")?.map_or(Ok(false), |omits| omits.extract())?,
         limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
         outline: item("outline")?.map_or(Ok(false), |outline| outline.extract())?,
         texts: texts.and_then(|texts| Texts::new(&texts)),

@@ -375,10 +375,12 @@ def history_filter(
     until: datetime | None = None,
     only_open: bool = False,
     outline: bool = False,
+    omits_hops: bool = False,
 ) -> dict[str, Any]:
     """Validate a history filter and convert it for the engine.
 
     With `outline`, the values of operations, the metadata and the results of steps are omitted.
+    With `omits_hops`, a choreographed saga stands for its steps, if they are in the same journal.
     """
     for name, moment in (("since", since), ("until", until)):
         if moment is not None and moment.utcoffset() is None:
@@ -400,8 +402,15 @@ def history_filter(
         "until": None if until is None else _microseconds(until),
         "open": only_open,
         "outline": outline,
+        "omits_hops": omits_hops,
         "limit": limit,
     }
+
+
+def without_hops(records: Sequence[CoordinationRecord]) -> list[CoordinationRecord]:
+    """Leave out the steps of the choreographed sagas that are among these records."""
+    ids = {record.coordination_id for record in records}
+    return [record for record in records if record.saga_id not in ids]
 
 
 def _value_of(

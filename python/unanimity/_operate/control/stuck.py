@@ -33,7 +33,7 @@ from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, 
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import is_retry_note
-from ..._observe.history.records import CoordinationRecord, history_filter
+from ..._observe.history.records import CoordinationRecord, history_filter, without_hops
 from ..._observe.history.steps import DeadLetter, cause_of, is_projection
 from ..._types import CoordinationType, TransactionState
 from ..._workflows.client.dispatcher_listing import (
@@ -205,7 +205,7 @@ def find_open_work(
     ordered = [one for group in grouped(stuck) for one in group]
     failed = sum(record.state is TransactionState.FAILED for record in records)
     is_complete = max(failed, len(records) - failed) < most
-    return OpenWork(records, owners, ordered, one_per_store(states), is_complete)
+    return OpenWork(without_hops(records), owners, ordered, one_per_store(states), is_complete)
 
 
 def _entry(

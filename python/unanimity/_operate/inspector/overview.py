@@ -39,7 +39,7 @@ class DeploymentOverview(Overview):
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
         work = reading.open_work()
-        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX))
+        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX, omits_hops=True))
         super().__init__(
             {**status, "states": without_runs(status["states"], self.runs)},
             [record.coordination_id for record in work.open],

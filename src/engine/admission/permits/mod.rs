@@ -98,9 +98,14 @@ impl Permits {
         self.queued
     }
 
-    /// The number of running coordinations, including those that wait without their permit.
+    /// The number of running coordinations, including those that have lent out their permit.
+    pub(crate) fn active(&self) -> usize {
+        self.running + self.lent
+    }
+
+    /// Like [`Self::active`], with those that have returned their permit while they wait.
     pub(crate) fn busy(&self) -> usize {
-        self.running + self.lent + self.waiting.total()
+        self.active() + self.waiting.total()
     }
 
     /// Explains to a caller why there is no capacity for another request.
@@ -108,7 +113,7 @@ impl Permits {
         format!(
             "the service is at its limit, with {} running, {} queued and {} waiting for locks; try \
              again later, or raise max_concurrent_coordinations",
-            self.busy(),
+            self.active(),
             self.queued,
             self.locking
         )

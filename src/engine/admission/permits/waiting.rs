@@ -126,7 +126,7 @@ impl EngineState {
         self.begin_next(core);
     }
 
-    /// Holds back an input that would start a call, unless a permit is free. Returns whether it has.
+    /// Holds back an input that would start a call, unless a permit is free. Returns true if so.
     pub(crate) fn holds_for_permit(&mut self, core: &Core, key: SlotKey, input: &Input) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return false };
         let Permit::Waiting(wait) = &mut entry.permit else { return false };

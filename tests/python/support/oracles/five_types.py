@@ -114,8 +114,9 @@ async def no_trouble(store, work, name):
 class World(AsyncExitStack):
     """The services of one test. `settings` has the arguments of each; the first gets requests."""
 
-    def __init__(self, kind, settings):
+    def __init__(self, kind, settings, stores="abz"):
         super().__init__()
+        self.stores = stores
         self.kind, self.settings, self.trouble = kind, settings, no_trouble
         self.added, self.calls, self.in_flight = defaultdict(list), Counter(), Counter()
         self.most_in_flight, self.sent, self.tasks, self.services = 0, {}, [], []
@@ -124,7 +125,9 @@ class World(AsyncExitStack):
         performance.setdefault("max_concurrent_coordinations", LIMIT)
         config = {"performance": performance, "timeouts": {"drain_seconds": 1}}
         self.services = [
-            CoordinationService({it: store(it, self) for it in "abz"}, config=config, **arguments)
+            CoordinationService(
+                {it: store(it, self) for it in self.stores}, config=config, **arguments
+            )
             for arguments in self.settings
         ]
         for service in self.services:
@@ -145,7 +148,9 @@ class World(AsyncExitStack):
                 {"store": it, "type": "add", "stream": key, "data": {"store": it, "id": name}}
                 for it in stores
             ]
-        return CoordinationRequest(name, TYPES[kind], list(stores), operations, 4 * PATIENCE, level)
+        return CoordinationRequest(
+            name, TYPES[kind], sorted({*stores}), operations, 4 * PATIENCE, level
+        )
 
     def send(self, name, *, kind=None, stores="ab", key=None, want="committed", **more):
         """Submit a request in a task. `want` is its final state, or None for any."""
@@ -206,7 +211,7 @@ class World(AsyncExitStack):
     async def check(self):
         """Check that every request ends, with all of its effects or none, and leaves nothing."""
         await asyncio.wait_for(asyncio.gather(*self.tasks), PATIENCE)
-        service, ends, changes = self.service, {}, defaultdict(list)
+        service, changes = self.service, defaultdict(list)
 
         async def is_idle():
             states = ["initiated", "preparing", "prepared", "committing", "aborting"]
@@ -217,12 +222,16 @@ class World(AsyncExitStack):
         assert await service.dead_letters() == []
         for name, (kind, stores, key, want) in self.sent.items():
             record = await service.describe(name)
-            end = ends[name] = record.state.value if record else "aborted"
+            end = record.state.value if record else "aborted"
             assert want in (None, end), (name, record)
             found = "".join(it for it in "abz" if name in self.added[it])
             assert found == (stores if end == "committed" else ""), (name, end)
             if kind in NEVER_UNDONE and record:
                 changes[key, stores].append((record.created_at, name))
+        recorded = [await service.describe(name) for name in self.sent]
+        states = Counter(record.state.value for record in recorded if record)
+        assert (await service.overview()).states == states
+        assert (await service.latency()).coordinations == states.total()
         for (_, stores), accepted in changes.items():
             order = [name for _, name in sorted(accepted)]
             for store in stores:

@@ -31,8 +31,10 @@ impl Level {
     pub const LOANS: Self = Self(3);
     /// Reads the large results of an open saga from its records.
     pub const RESULTS_IN_RECORDS: Self = Self(3);
+    /// Notifies the other processes of new events and of the progress of projections.
+    pub const ANNOUNCED_EVENTS: Self = Self(4);
     /// The level of this release.
-    pub const CURRENT: Self = Self::LOANS;
+    pub const CURRENT: Self = Self::ANNOUNCED_EVENTS;
 
     /// The lowest level among these processes and this one.
     pub fn lowest_of(instances: &[InstanceId]) -> Self {
@@ -78,7 +80,8 @@ mod tests {
     #[test]
     fn the_ids_of_every_release_show_its_level() {
         let current = Level::mark();
-        let marks = [("12345", 0), ("77720", 1), ("7772f", 1), ("7772g", 2), ("7772h", 3)];
+        let marks =
+            [("12345", 0), ("77720", 1), ("7772f", 1), ("7772g", 2), ("7772h", 3), ("7772i", 4)];
         for (mark, level) in marks.into_iter().chain([(current.as_str(), Level::CURRENT.0)]) {
             for id in
                 [format!("019b7c00000072756e31{mark}abcdef0"), format!("n-1-{mark}0123456789a")]

@@ -459,6 +459,23 @@ impl Eventual {
     }
 }
 
+/// Moves the results at the start of these effects before the turns that they end, so that they
+/// share one forced write.
+pub fn write_results_together(effects: &mut [Effect]) {
+    let is_result =
+        |effect: &Effect| matches!(effect, Effect::Record { record: Record::StepDone { .. }, .. });
+    let leading =
+        effects.iter().take_while(|it| is_result(it) || matches!(it, Effect::LeaveTurn { .. }));
+    let count = leading.count();
+    effects[..count].sort_by_key(|effect| !is_result(effect));
+    for effect in &mut effects[..count] {
+        if let Effect::Record { durability, .. } = effect {
+            *durability = Durability::Lazy;
+        }
+    }
+    steps::force_uncovered_records(effects);
+}
+
 /// Whether the step is done or abandoned.
 fn is_settled(progress: &StepProgress) -> bool {
     matches!(progress.phase, StepPhase::Done | StepPhase::Failed)
@@ -513,7 +530,8 @@ impl Eventual {
         if steps.is_empty() {
             return Err(self.lifecycle.impossible("Resolved"));
         }
-        let is_done = decision == Decision::Commit;
+        // Either word settles the compensation of a choreographed saga, which then goes on.
+        let is_done = decision == Decision::Commit || self.lifecycle.request().root.is_some();
         self.lifecycle.apply(if is_done { Rule::DoneByOperator } else { Rule::GivenUpByOperator });
         let mut effects = Vec::new();
         for step in &steps {
@@ -633,10 +651,13 @@ impl Eventual {
         } else {
             "later operations on the same key are blocked; "
         };
+        let resolving = match self.lifecycle.request().root {
+            Some(_) => "to go on without this compensation",
+            None => "as COMMIT if you applied it manually, or as ABORT to abandon it",
+        };
         format!(
             "operation '{}' on store '{}' failed after {tries}: {note}; {waiting}fix the \
-             cause and redrive '{}', or resolve the coordination as COMMIT if you applied it \
-             manually, or as ABORT to abandon it",
+             cause and redrive '{}', or resolve the coordination {resolving}",
             operation.id, operation.store, operation.id
         )
     }

@@ -185,7 +185,8 @@ pub(in crate::protocol) fn check_attempts(
         _ => Durability::Forced,
     };
     require(
-        waits_for_records(effects, |_| true, needed),
+        crate::protocol::steps::is_result_with_proposal(effects)
+            || waits_for_records(effects, |_| true, needed),
         "intents, results and the decision are on disk before anything follows them",
     )?;
     let mut intents = BTreeSet::new();

@@ -92,6 +92,10 @@ pub trait Archive: Debug + Send + Sync {
     /// Visits inactive coordinations that started after the one with this sequence number.
     fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>));
 
+    /// Counts the inactive hops of choreographed sagas by state. The id of the saga is given if
+    /// that is not inactive.
+    fn count_hops(&self) -> Vec<(TransactionState, Option<CoordinationId>, u64)>;
+
     /// Counts inactive coordinations by state.
     fn count_states(&self) -> Vec<(TransactionState, u64)>;
 

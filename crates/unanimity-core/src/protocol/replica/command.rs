@@ -423,6 +423,13 @@ pub enum Effect {
         /// The position of the last event.
         through: u64,
     },
+    /// A process has advanced, parked or restarted a projection.
+    ProjectionChanged {
+        /// That process.
+        by: InstanceId,
+        /// Whether it has restarted the projection.
+        is_restarted: bool,
+    },
     /// A workflow run has published a value.
     Published(CoordinationId),
     /// A workflow run has a new message.

@@ -30,7 +30,7 @@ use super::{Position, Replica};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
-use crate::model::request::CoordinationType;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
@@ -571,17 +571,33 @@ fn has_record(coordination: &Coordination, at: Timestamp, record: &Record) -> bo
 }
 
 impl Replica {
-    /// Counts, by state, the coordinations that are not in memory.
+    /// Whether this is a hop of a choreographed saga that is in this journal.
+    pub fn is_hop(&self, request: &CoordinationRequest) -> bool {
+        request.root.as_ref().is_some_and(|saga| self.coordination(saga).is_some())
+    }
+
+    /// Counts, by state, the coordinations that are not in memory, except for such hops.
     pub fn count_archived(&self) -> Vec<(TransactionState, u64)> {
         let ledger = &self.ledger;
         let Some(archive) = &ledger.archive else { return Vec::new() };
         let mut counts = archive.count_states();
+        let mut subtract = |state: Option<TransactionState>, amount: u64| {
+            if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
+                *count = count.saturating_sub(amount);
+            }
+        };
+        let is_recent = |saga: &CoordinationId| ledger.coordinations.contains_key(saga);
+        for (state, saga, count) in archive.count_hops() {
+            subtract(saga.as_ref().is_none_or(is_recent).then_some(state), count);
+        }
+        let is_subtracted = |old: &Coordination| {
+            let saga = old.request.root.as_ref();
+            saga.is_some_and(|saga| is_recent(saga) || archive.coordination(saga).is_some())
+        };
         let removed = ledger.removed.keys().filter(|id| !ledger.coordinations.contains_key(*id));
         for id in ledger.coordinations.keys().chain(removed) {
-            let state = archive.coordination(id).and_then(|old| old.inactive_state());
-            if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
-                *count = count.saturating_sub(1);
-            }
+            let old = archive.coordination(id).filter(|old| !is_subtracted(old));
+            subtract(old.and_then(|old| old.inactive_state()), 1);
         }
         counts
     }

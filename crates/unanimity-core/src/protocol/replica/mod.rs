@@ -239,7 +239,13 @@ impl Replica {
             }
             // No member proposes this before the upgrade.
             Command::Events { .. } if self.rules < Rules::EVENTS => Answer::No,
-            Command::Events { change } => self.change_events(instance, change),
+            Command::Events { change } => {
+                let is_restarted = matches!(change, EventsChange::Restart { .. });
+                if is_restarted || matches!(change, EventsChange::Advance { .. }) {
+                    effects.push(Effect::ProjectionChanged { by: instance.clone(), is_restarted });
+                }
+                self.change_events(instance, change)
+            }
             Command::Move { .. } if self.rules < Rules::MOVES => Answer::No,
             Command::Move { step } => {
                 let Self { arrival, ledger, events, .. } = self;

@@ -70,7 +70,7 @@ transitions! {
     Commit: [Executing] "any", "the pivot is done (or all steps, if there is no pivot); no consensus service" => Committing,
         "record DECISION commit (forced); execute the remaining steps";
     CommitPropose: [Executing] "any", "the pivot is done (or all steps, if there is no pivot); consensus service" => Proposing,
-        "propose COMMIT";
+        "propose COMMIT; the last result is written with the decision";
     Abort: [Executing] "any", "an abort is pending; no consensus service" => Draining,
         "record DECISION abort (forced); cancel in-flight attempts and wait for them to finish";
     AbortPropose: [Executing] "any", "an abort is pending; consensus service" => Proposing,

@@ -1,4 +1,4 @@
-//! Tells a process that another one has written a message to the log.
+//! Tells a process that another one has written a message, an event or a projection's position.
 //!
 //! On Linux, each process listens on an abstract socket that is named after its instance, and so
 //! leaves no file behind. A ring carries no data, and only makes the process read the log. The log
@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use super::instance::Instances;
 use crate::model::ids::InstanceId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,6 +56,10 @@ impl Drop for Doorbell {
 /// Makes a process read the log. Never blocks, and does nothing if the process is not listening.
 pub(crate) fn ring(instance: &InstanceId) {
     socket::ring(instance);
+}
+
+pub(crate) fn ring_others(instances: &Instances) {
+    instances.others().iter().for_each(ring);
 }
 
 #[cfg(target_os = "linux")]

@@ -174,11 +174,13 @@ fn older_process(instances: &Instances) -> Option<RunSupport> {
 }
 
 impl SqliteJournal {
-    fn listen_for_messages(&self) {
+    pub(super) fn listen_for_messages(&self) {
         let mut doorbell = lock(&self.doorbell);
         if doorbell.is_none() && self.location != Location::Memory {
             let queue = Arc::clone(&self.queue);
             *doorbell = Doorbell::start(self.instances.own(), move || {
+                // A ring does not say what has changed.
+                queue.listener.projection_changed(false);
                 // An error is reported by the next write.
                 let reply = Reply::new(|_: Result<(), JournalError>| {});
                 queue.submit(queue::request(reply, |writer, reply| {
@@ -281,7 +283,7 @@ impl Writer {
             }
         }
         if rings_all {
-            self.instances.others().iter().for_each(doorbell::ring);
+            doorbell::ring_others(&self.instances);
         }
     }
 }

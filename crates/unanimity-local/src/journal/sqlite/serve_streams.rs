@@ -19,6 +19,15 @@ use crate::model::ids::{StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 
 impl SqliteJournal {
+    /// Tells the other processes about a change before it responds.
+    fn announcing<T: 'static>(&self, reply: JournalReply<T>) -> JournalReply<T> {
+        let instances = self.instances.clone();
+        reply.from_answer(move |answer| {
+            super::doorbell::ring_others(&instances);
+            answer
+        })
+    }
+
     /// Like [`SqliteJournal::submit`], but first syncs every event that the writer has seen.
     fn submit_streams<T: 'static>(
         &self,
@@ -120,6 +129,10 @@ impl Streams for SqliteJournal {
         });
     }
 
+    fn listen(&self) {
+        self.listen_for_messages();
+    }
+
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
         let instances = self.instances.clone();
         self.submit_streams(reply, move |writer, reply| {
@@ -128,7 +141,7 @@ impl Streams for SqliteJournal {
     }
 
     fn advance_projection(&self, projection: Projection, reply: JournalReply<bool>) {
-        self.submit_streams(reply, move |writer, reply| {
+        self.submit_streams(self.announcing(reply), move |writer, reply| {
             writer.change(reply, move |tables| advance(tables, projection));
         });
     }
@@ -139,7 +152,7 @@ impl Streams for SqliteJournal {
         position: Option<u64>,
         reply: JournalReply<Option<Projection>>,
     ) {
-        self.submit_streams(reply, move |writer, reply| {
+        self.submit_streams(self.announcing(reply), move |writer, reply| {
             writer.change(reply, move |tables| restart(tables, &store, position));
         });
     }

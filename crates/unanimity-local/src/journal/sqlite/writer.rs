@@ -29,6 +29,8 @@ use crate::db::instance::Instances;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Durability, JournalError};
+use crate::model::record::Record;
+use crate::model::request::CoordinationType;
 use crate::protocol::retry::{Backoff, Delays};
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
@@ -88,6 +90,11 @@ pub(crate) struct Writer {
     pub(crate) synced_events: u64,
 }
 
+fn appends_events(record: &Record) -> bool {
+    let Record::Begin { request, .. } = record else { return false };
+    request.kind == CoordinationType::EventSourcing
+}
+
 impl Writer {
     /// Does the work that is due. Returns true once the queue is closed and all work is done.
     pub(crate) fn run_once(&mut self) -> bool {
@@ -95,7 +102,11 @@ impl Writer {
         self.batch.extend(work.batch);
         let has_records = !self.batch.is_empty();
         if is_due && (has_records || self.backoff.is_some()) {
+            let has_events = self.batch.iter().any(|it| appends_events(&it.append.record));
             self.write(false);
+            if has_events {
+                super::doorbell::ring_others(&self.instances);
+            }
             self.worked_at = Instant::now();
         }
         for result in results {

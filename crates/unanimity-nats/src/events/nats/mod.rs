@@ -303,6 +303,10 @@ impl EventBus for NatsEventBus {
         true
     }
 
+    fn has_partitions(&self) -> bool {
+        true
+    }
+
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
         if let Err(error) = check_event(BUS, &event) {
             return reply.send(Err(error));

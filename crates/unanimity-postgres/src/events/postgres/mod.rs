@@ -1,7 +1,8 @@
 //! A bus in a PostgreSQL database, shared by all processes that use the database.
 //!
 //! `publisher` sends events. `session` sends heartbeats, exchanges reports for claims (`poll`), and
-//! serves each `request`. `shared` holds the state of both, and opens their connections, which must
+//! serves each `request`; `wakeups` decides when it polls.
+//! `shared` holds the state of both, and opens their connections, which must
 //! go directly to the server or through a pooler in session mode. The core logic runs in the
 //! database (`db/migrations/postgres_bus`).
 //!
@@ -17,6 +18,7 @@ mod publisher;
 mod request;
 mod session;
 mod shared;
+mod wakeups;
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};

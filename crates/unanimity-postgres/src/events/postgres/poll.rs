@@ -10,6 +10,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
 use super::shared::{Connection, QueryError, SharedBus};
+use crate::base::sync::lock;
 use crate::db::postgres::{Statement, ToStatement};
 use crate::events::BusEvent;
 use crate::events::claims::{ClaimedEvent, Report, StreamBatch};
@@ -99,7 +100,9 @@ pub(super) async fn take(
     statement: &Statement,
     session: i64,
 ) -> Result<(), QueryError> {
-    let reported: Reported = inner.members().into_iter().map(Member::with_reports).collect();
+    let members = inner.members();
+    lock(&inner.wakeups).polling(&members);
+    let reported: Reported = members.into_iter().map(Member::with_reports).collect();
     let rows = {
         let (reports, claims) = (Reports::of(&reported), Claims::of(&reported));
         if reports.groups.is_empty() && claims.groups.is_empty() {
@@ -111,6 +114,7 @@ pub(super) async fn take(
     match rows {
         Ok(claimed) => {
             for (member, batches) in claimed {
+                lock(&inner.wakeups).claimed(member.id);
                 member.dispatch(batches);
             }
             Ok(())

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::{Connection, QueryError, Session, SharedBus, connect};
+use super::wakeups;
 use crate::db::postgres::Statement;
+use crate::events::request::BusQueue;
 use crate::events::{EventBusError, trace};
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -17,7 +19,10 @@ const BATCH_MAX: usize = 1_000;
 const BATCH_BYTES_MAX: usize = 128 << 20;
 const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
-const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4)";
+/// First names the types on the channel $5, if any group wants them.
+const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4), named.count FROM (\
+     SELECT count(pg_notify($5, $6)) WHERE EXISTS (\
+         SELECT FROM bus_wishes WHERE kind = ANY($3::text[] || ''::text))) AS named";
 
 /// Publishes until the bus is closed and the queue is empty.
 pub(super) async fn run(inner: Arc<SharedBus>) {
@@ -71,12 +76,20 @@ async fn send(
         let streams: Vec<_> = batch.iter().map(|it| it.event.stream.as_str()).collect();
         let kinds: Vec<_> = batch.iter().map(|it| it.event.kind.as_str()).collect();
         let bodies: Vec<_> = batch.iter().map(|it| trace::to_column(&it.event.body)).collect();
-        let sent = connection.query(statement, &[&ids, &streams, &kinds, &bodies]).await;
+        let members = inner.members();
+        let continued = wakeups::continued_groups(&members, &batch);
+        let named = wakeups::payload_of(&kinds, &continued);
+        let sent = connection
+            .query(statement, &[&ids, &streams, &kinds, &bodies, &wakeups::KINDS, &named])
+            .await;
         match sent {
             Ok(_) => {
                 crate::base::failpoint::hit("bus", "committed");
                 for publish in batch {
                     publish.reply.send(Ok(()));
+                }
+                if !continued.is_empty() {
+                    inner.wake();
                 }
             }
             Err(QueryError::Refused(_)) if batch.len() > 1 => {

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 use super::poll;
 use super::request;
 use super::shared::{self, Connection, QueryError, SharedBus, connect};
+use super::wakeups::KINDS;
+use crate::base::sync::lock;
 use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::Statement;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
@@ -24,7 +26,7 @@ use crate::protocol::retry::Backoff;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How often the session sends a heartbeat, checks other sessions, and deletes expired events.
+/// How often the session sends a heartbeat, and checks other sessions.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A disconnected session expires after this time.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(2);
@@ -35,6 +37,10 @@ const OWN_DISCONNECTED_MAX: Duration = Duration::from_millis(1_500);
 const LEASE: Duration = Duration::from_secs(15);
 /// The maximum delay if a notification is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two searches for expired events.
+const RETAIN_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// At this interval between events, the search still keeps up with `kept_max`.
+const EVENT_INTERVAL: Duration = Duration::from_micros(100);
 /// Limits the number of expired events that are deleted per heartbeat.
 const RETAIN_BATCHES: usize = 5;
 const RETAIN_BATCH: i32 = 2_000;
@@ -57,6 +63,7 @@ struct Session {
     has_released: bool,
     /// The position at which retention resumes.
     cursor: i64,
+    retain_at: Instant,
     /// The schema addition that lets new groups start with earlier events.
     late_groups: PendingAddition,
 }
@@ -77,6 +84,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
         last_contact: Instant::now(),
         has_released: false,
         cursor: 0,
+        retain_at: Instant::now(),
         late_groups: PendingAddition::new(&LATE_GROUPS),
     };
     let mut delays = Backoff::doubling(BACKOFF_MIN, BACKOFF_MAX);
@@ -103,6 +111,7 @@ impl Session {
         let mut connection = self.open().await?;
         self.add_late_groups(&connection).await?;
         let id = self.establish(&connection).await?;
+        connection.listen(KINDS).await?;
         connection.listen("unanimity_bus").await?;
         let statement = connection.prepare(poll::POLL).await?;
         inner.connection_succeeded();
@@ -112,9 +121,11 @@ impl Session {
             Heartbeat { sent_at: None, polled_at: Instant::now(), others: HashMap::new() };
         loop {
             self.run_due(&mut connection, &statement, id, &mut heartbeat).await?;
+            let beat_at = heartbeat.sent_at.unwrap_or_else(Instant::now) + HEARTBEAT_INTERVAL;
+            let due_at = lock(&inner.wakeups).poll_at().map_or(beat_at, |at| at.min(beat_at));
             tokio::select! {
                 () = inner.work_ready.notified() => {}
-                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
+                () = tokio::time::sleep_until(due_at.into()) => {}
                 () = inner.closing() => {
                     self.serve_requests(&connection, id).await?;
                     return connection.query(END, &[&id, &false]).await.map(|_| ());
@@ -163,7 +174,8 @@ impl Session {
             self.send_heartbeat(connection, id, heartbeat).await?;
         }
         let is_woken = inner.take_woken();
-        let is_due = heartbeat.polled_at.elapsed() >= POLL_INTERVAL;
+        let is_due = heartbeat.polled_at.elapsed() >= POLL_INTERVAL
+            || lock(&inner.wakeups).poll_at().is_some_and(|at| at <= Instant::now());
         if is_woken || is_due {
             heartbeat.polled_at = Instant::now();
             poll::take(&inner, connection, statement, id).await?;
@@ -303,14 +315,15 @@ impl Session {
                 seen.insert(other, (beat, since));
             }
         }
+        lock(&self.inner.wakeups).set_others(id, seen.keys().copied());
         heartbeat.others = seen;
         self.check_groups(connection, id).await?;
         self.add_late_groups(connection).await?;
         for _ in 0..RETAIN_BATCHES {
-            self.retain(connection).await?;
-            if self.cursor == 0 {
+            if self.cursor == 0 && Instant::now() < self.retain_at {
                 break;
             }
+            self.retain(connection).await?;
         }
         Ok(())
     }
@@ -324,6 +337,10 @@ impl Session {
         let rows = connection.query(RETAIN, &parameters).await?;
         // The result is `NULL` if another process is already deleting events.
         self.cursor = rows.first().and_then(|row| row.get(0)).unwrap_or(0);
+        let until_full = EVENT_INTERVAL * u32::try_from(options.kept_max).unwrap_or(u32::MAX);
+        let interval = (options.kept_for / 10).min(until_full);
+        self.retain_at =
+            Instant::now() + interval.clamp(HEARTBEAT_INTERVAL / 2, RETAIN_INTERVAL_MAX);
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use super::PostgresBusOptions;
+use super::wakeups::{KINDS, Wakeups};
 use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::postgres::migration::{BUS, migrate_schema};
@@ -26,6 +27,7 @@ pub struct SharedBus {
     pub(super) runtime: Handle,
     state: Mutex<Backlog>,
     last_failure: Mutex<Option<QueryError>>,
+    pub(super) wakeups: Mutex<Wakeups>,
     pub(super) to_publish: Notify,
     pub(super) work_ready: Notify,
     pub(super) is_closing: watch::Sender<bool>,
@@ -58,6 +60,7 @@ impl SharedBus {
             options,
             runtime,
             state: Mutex::default(),
+            wakeups: Mutex::default(),
             to_publish: Notify::new(),
             work_ready: Notify::new(),
             last_failure: Mutex::default(),
@@ -145,9 +148,17 @@ impl SharedBus {
     }
 
     /// Handles a notification that there may be lines to claim.
-    pub(super) fn notified(&self) {
-        if self.members().iter().any(|member| member.claims().room() > 0) {
+    fn notified(&self, notification: &tokio_postgres::Notification) {
+        let sender = notification.process_id();
+        if notification.channel() == KINDS {
+            return lock(&self.wakeups).name(sender, notification.payload());
+        }
+        let members = self.members();
+        let is_due = lock(&self.wakeups).notified(sender, &members);
+        if is_due {
             self.wake();
+        } else {
+            self.notify_work();
         }
     }
 
@@ -213,7 +224,7 @@ pub(super) type Session = postgres::Session<QueryError>;
 pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Session, QueryError> {
     let notified = Arc::clone(inner);
     let connection =
-        Session::open(&inner.server, &OPTIONS, SETTING, move |_| notified.notified()).await?;
+        Session::open(&inner.server, &OPTIONS, SETTING, move |it| notified.notified(&it)).await?;
     let migration = migrate_schema(&connection.client, &inner.server.label, &BUS);
     let late = |_| QueryError::Unavailable("the server is not responding".to_owned());
     let migrated = timeout(OPTIONS.answer_timeout, migration).await.map_err(late)?;

@@ -7,6 +7,7 @@
 use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
+use super::notifications::StreamNews;
 use super::shared::Inner;
 use super::table::{first, get};
 use super::values::{Timestamptz, without_nul};
@@ -155,14 +156,20 @@ impl Streams for PostgresJournal {
         self.query_streams(reply, async |connection, _| progress(connection).await);
     }
 
+    fn is_notified(&self) -> bool {
+        !self.inner.polls.is_needed() && self.inner.outbox.peers.all_announce_events()
+    }
+
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
         self.query_streams(reply, async move |it, inner| claim_projection(it, inner, &store).await);
     }
 
     fn advance_projection(&self, projection: Projection, reply: JournalReply<bool>) {
         let projection = Projection { updated_at: now(), ..projection };
-        self.query_streams(reply, async move |it, _| {
-            write_projection(it, ADVANCE, &projection).await
+        self.query_streams(reply, async move |it, inner| {
+            let is_current = write_projection(it, ADVANCE, &projection).await?;
+            inner.outbox.streams_changed(&inner.own, StreamNews::Advanced);
+            Ok(is_current)
         });
     }
 
@@ -172,9 +179,10 @@ impl Streams for PostgresJournal {
         position: Option<u64>,
         reply: JournalReply<Option<Projection>>,
     ) {
-        self.query_streams(reply, async move |connection, _| {
+        self.query_streams(reply, async move |connection, inner| {
             let (position, at) = (position.map(signed), Timestamptz(now()));
             connection.query_prepared(RESTART, &[&store.as_str(), &position, &at]).await?;
+            inner.outbox.streams_changed(&inner.own, StreamNews::Restarted);
             find_projection(connection, &store).await
         });
     }

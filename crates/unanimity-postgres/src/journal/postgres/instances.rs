@@ -52,7 +52,7 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
      FROM journal_instances i WHERE $1::text[] IS NULL OR i.instance_id = ANY($1::text[]) \
      ORDER BY i.started_at";
 
-/// Also returns whether queues may have tails.
+/// Also returns whether queues may have tails, and the other instances that may be alive.
 static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
     format!(
         "INSERT INTO journal_instances (instance_id, lock_key, machine, process, heartbeat_at) \
@@ -60,7 +60,9 @@ static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
              clock_timestamp() + make_interval(secs => $4)) \
          ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = excluded.heartbeat_at \
          RETURNING {HAS_QUEUE_TAILS} AND NOT EXISTS (SELECT FROM journal_instances \
-             WHERE substr(instance_id, 21, 4) <> '{REGISTERS:04x}')"
+             WHERE substr(instance_id, 21, 4) <> '{REGISTERS:04x}'), \
+         ARRAY(SELECT instance_id::text FROM journal_instances WHERE instance_id <> $1::text \
+             AND heartbeat_at > clock_timestamp() - interval '1 minute')"
     )
 });
 
@@ -186,6 +188,9 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
     let own = inner.own.as_str();
     let rows = session.query_prepared(&HEARTBEAT, &[&own, &machine, &process, &ahead]).await?;
     inner.has_tails.store(first(&rows)?, Ordering::Relaxed);
+    for row in &rows {
+        inner.outbox.peers.found(&get::<Vec<&str>>(row, 1)?);
+    }
     Ok(())
 }
 

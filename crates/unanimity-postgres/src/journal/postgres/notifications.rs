@@ -1,4 +1,4 @@
-//! Tells other processes about messages and published values, with NOTIFY.
+//! Tells other processes about messages, published values, events and projections, with NOTIFY.
 //!
 //! A transaction that notifies holds a lock of the entire server until its commit is on disk. So
 //! notifications follow their records in a transaction that writes nothing, and those that
@@ -6,7 +6,8 @@
 //! dies before it is sent, the receiver finds the record by polling.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -15,12 +16,15 @@ use tokio::time::{Instant, timeout_at};
 use super::error::{Connection, Result, StorageError};
 use crate::base::sync::lock;
 use crate::journal::queue::Listener;
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::workflow::level::Level;
 
 /// The channel, without its scope.
 pub(crate) const CHANNEL: &str = "unanimity_runs";
 /// The prefix of the notification that a run has published a value.
 const PUBLISHED: &str = "published:";
+/// The prefix of a [`StreamNews`]. Earlier releases ignore a payload without spaces.
+const STREAMS: &str = "streams:";
 const SEND: &str = "SELECT count(pg_notify($1, it)) FROM unnest($2::text[]) AS it";
 /// Once the notifications of several runs have accumulated, those for readers wait this long for
 /// others. A message never waits, because a run depends on it.
@@ -28,10 +32,43 @@ const READERS_WAIT: Duration = Duration::from_millis(10);
 /// The number of woken runs that are remembered individually.
 const WOKEN_IDS_MAX: usize = 256;
 
+/// A change to the event streams.
+#[derive(Clone, Copy)]
+pub(crate) enum StreamNews {
+    /// Events exist up to this position.
+    Appended(u64),
+    Advanced,
+    Restarted,
+}
+
+/// What is known about the other processes.
+#[derive(Default)]
+pub(crate) struct Peers {
+    exist: AtomicBool,
+    all_announce_events: AtomicBool,
+}
+
+impl Peers {
+    /// Takes the ids of the others from a heartbeat.
+    pub(crate) fn found(&self, ids: &[&str]) {
+        let ids: Vec<_> = ids.iter().filter_map(|id| InstanceId::new(id).ok()).collect();
+        self.exist.store(!ids.is_empty(), Ordering::Relaxed);
+        let announce = Level::lowest_of(&ids) >= Level::ANNOUNCED_EVENTS;
+        self.all_announce_events.store(announce, Ordering::Relaxed);
+    }
+
+    pub(crate) fn all_announce_events(&self) -> bool {
+        self.all_announce_events.load(Ordering::Relaxed)
+    }
+}
+
 /// The notifications that have not been sent, by their run and whether they are for its readers.
 #[derive(Default)]
 pub(crate) struct Outbox {
     payloads: Mutex<BTreeMap<(CoordinationId, bool), String>>,
+    /// The latest notification of each kind of [`StreamNews`].
+    of_streams: Mutex<BTreeMap<&'static str, String>>,
+    pub(crate) peers: Arc<Peers>,
     added: Notify,
     readers_wait_until: Mutex<Option<Instant>>,
 }
@@ -48,28 +85,44 @@ impl Outbox {
         self.added.notify_one();
     }
 
+    pub(crate) fn streams_changed(&self, own: &InstanceId, news: StreamNews) {
+        if !self.peers.exist.load(Ordering::Relaxed) {
+            return;
+        }
+        let (kind, through) = match news {
+            StreamNews::Appended(through) => ("appended", through),
+            StreamNews::Advanced => ("advanced", 0),
+            StreamNews::Restarted => ("restarted", 0),
+        };
+        lock(&self.of_streams).insert(kind, format!("{STREAMS}{kind}:{through}:{own}"));
+        self.added.notify_one();
+    }
+
     /// Waits until there may be something to send.
     pub(crate) async fn wait(&self) {
-        while lock(&self.payloads).is_empty() {
+        let has_streams = || !lock(&self.of_streams).is_empty();
+        while lock(&self.payloads).is_empty() && !has_streams() {
             self.added.notified().await;
         }
         let Some(until) = *lock(&self.readers_wait_until) else { return };
         let has_message = || lock(&self.payloads).keys().any(|(_, is_for_readers)| !is_for_readers);
-        while !has_message() && Instant::now() < until {
+        while !has_message() && !has_streams() && Instant::now() < until {
             // The timeout is the usual case.
             let _ = timeout_at(until, self.added.notified()).await;
         }
     }
 
-    /// Sends the notifications. If the connection is lost, they are kept for the next one.
+    /// Sends the notifications. If the connection is lost, those for runs wait for the next one.
     pub(crate) async fn send(&self, connection: &Connection, channel: &str) -> Result<()> {
         let taken = std::mem::take(&mut *lock(&self.payloads));
-        if taken.is_empty() {
+        let of_streams = std::mem::take(&mut *lock(&self.of_streams));
+        if taken.is_empty() && of_streams.is_empty() {
             return Ok(());
         }
         let for_readers = taken.keys().filter(|(_, is_for_readers)| *is_for_readers).count();
         *lock(&self.readers_wait_until) = (for_readers > 1).then(|| Instant::now() + READERS_WAIT);
-        let payloads: Vec<&str> = taken.values().map(String::as_str).collect();
+        let payloads: Vec<&str> =
+            taken.values().chain(of_streams.values()).map(String::as_str).collect();
         let sent = connection.query_prepared(SEND, &[&channel, &payloads]).await;
         if matches!(sent, Err(StorageError::NoResponse(_))) {
             let mut unsent = lock(&self.payloads);
@@ -83,7 +136,23 @@ impl Outbox {
 }
 
 /// Passes a notification to the listener.
-pub(crate) fn receive(payload: &str, listener: &Listener, woken: &Woken) -> Option<()> {
+pub(crate) fn receive(
+    payload: &str,
+    (own, peers): (&InstanceId, &Peers),
+    listener: &Listener,
+    woken: &Woken,
+) -> Option<()> {
+    if let Some(news) = payload.strip_prefix(STREAMS) {
+        let (kind, rest) = news.split_once(':')?;
+        let (through, _) = rest.split_once(':').filter(|(_, sender)| *sender != own.as_str())?;
+        // The sender may have started after the last heartbeat.
+        peers.exist.store(true, Ordering::Relaxed);
+        match kind {
+            "appended" => listener.events_appended(through.parse().ok()?),
+            _ => listener.projection_changed(kind == "restarted"),
+        }
+        return Some(());
+    }
     if let Some(run) = payload.strip_prefix(PUBLISHED) {
         listener.published(&CoordinationId::new(run).ok()?);
         return Some(());

@@ -72,6 +72,13 @@ const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_tran
 const IS_WORK: &str = "coordination_id NOT LIKE 'unanimity.queue/%' \
      AND coordination_id NOT LIKE 'unanimity.schedule/%'";
 
+/// Selects the rows of table `t` that are not hops of a choreographed saga in this journal. The
+/// JSON operators reject `\u0000`.
+const IS_WHOLE: &str = "(strpos(t.coordination_id, '~') = 0 OR NOT EXISTS (\
+     SELECT FROM coordination_transactions saga WHERE saga.coordination_id = \
+     replace(t.metadata::text, chr(92) || 'u0000', chr(92) || 'u0001')::json \
+         #>> '{unanimity.stop,coordination_id}' OFFSET 0))";
+
 const SERVER_FACTS: &str = "SELECT * FROM (VALUES \
      ('version', current_setting('server_version_num')), \
      ('fsync', current_setting('fsync')), \
@@ -257,6 +264,7 @@ pub(crate) async fn history(
     };
     let of_states =
         if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
+    let is_whole = if filter.omits_hops { IS_WHOLE } else { "true" };
     let is_summary = filter.omits_values();
     let columns = if is_summary { SUMMARY_COLUMNS.as_str() } else { COLUMNS };
     let read = if is_summary { StoredRow::read_summary } else { StoredRow::read };
@@ -265,7 +273,7 @@ pub(crate) async fn history(
          AND ($2::text IS NULL OR t.coordination_type = $2::text) \
          AND ($3::text IS NULL OR $3 = ANY(t.participating_stores)) \
          AND ($4::timestamptz IS NULL OR t.created_at >= $4) \
-         AND ($5::timestamptz IS NULL OR t.created_at <= $5) AND {is_open} \
+         AND ($5::timestamptz IS NULL OR t.created_at <= $5) AND {is_open} AND {is_whole} \
          AND ($7::timestamptz IS NULL OR (t.created_at, t.position) < ($7, $8::bigint)) \
          ORDER BY t.created_at DESC, t.position DESC LIMIT $6"
     );
@@ -301,8 +309,10 @@ pub(crate) async fn history(
 }
 
 pub(crate) async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
-    let sql =
-        format!("SELECT state, count(*) FROM coordination_transactions WHERE {IS_WORK} GROUP BY 1");
+    let sql = format!(
+        "SELECT state, count(*) FROM coordination_transactions t \
+         WHERE {IS_WORK} AND {IS_WHOLE} GROUP BY 1"
+    );
     let mut states = HashMap::new();
     for row in connection.query(&sql, &[]).await? {
         let name: &str = get(&row, 0)?;

@@ -208,9 +208,11 @@ impl Inner {
     pub(crate) async fn connect_to_listen(&self) -> Result<Session> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         let (listener, woken) = (self.queue.listener.clone(), Arc::clone(&self.woken));
+        let (own, peers) = (self.own.clone(), Arc::clone(&self.outbox.peers));
         let notified = move |notification: tokio_postgres::Notification| {
             // Another program may use the channel.
-            let _ = notifications::receive(notification.payload(), &listener, &woken);
+            let _ =
+                notifications::receive(notification.payload(), (&own, &peers), &listener, &woken);
         };
         let shared = Connection::shared(&self.server, &options, Traffic::Heartbeats).await?;
         self.polls.set_needed(shared.is_pooled());

@@ -193,6 +193,9 @@ fn history(replica: &Replica, filter: &HistoryFilter) -> Vec<StoredCoordination>
         if found.len() >= filter.limit || is_early {
             return false;
         }
+        if filter.omits_hops && replica.is_hop(&it.request) {
+            return true;
+        }
         let stored = fold_records(it).filter(|it| filter.matches(it));
         found.extend(stored.map(|it| filter.listed(it)));
         true
@@ -425,7 +428,8 @@ impl Journal for ReplicatedJournal {
             let engine = "cluster".to_owned();
             let mut status =
                 JournalStatus { location, engine, schema: SCHEMA, ..JournalStatus::default() };
-            for stored in replica.recent_coordinations().filter_map(|it| fold_records(it)) {
+            let recent = replica.recent_coordinations().filter(|it| !replica.is_hop(&it.request));
+            for stored in recent.filter_map(|it| fold_records(it)) {
                 *status.states.entry(stored.state).or_default() += 1;
             }
             for (state, count) in replica.count_archived().into_iter().filter(|it| it.1 > 0) {

@@ -365,6 +365,10 @@ impl ReplicaListener for ClusterListener {
                 inner.listener.message_arrived(run, *messages, owner.is_asleep());
             } else if let Effect::Published(run) = effect {
                 inner.listener.published(run);
+            } else if let Effect::ProjectionChanged { by, is_restarted } = effect
+                && by != own
+            {
+                inner.listener.projection_changed(*is_restarted);
             }
         }
         let is_end = |it: &Effect| match it {

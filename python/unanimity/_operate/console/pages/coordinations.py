@@ -102,6 +102,7 @@ class Search:
             _ROWS,
             until=until,
             outline=outline,
+            omits_hops=True,
         )
 
 

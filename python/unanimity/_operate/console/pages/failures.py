@@ -107,7 +107,9 @@ def recent_failures(
     failed = [one for one in ended if one.state.value in _ENDED[1:]]
     if len(sample) >= _READ_MAX and sample[-1].created_at >= since:
         # The sample does not cover the entire period, so query for the failures.
-        chosen = history_filter(_ENDED[1:], None, None, since, _READ_MAX, outline=True)
+        chosen = history_filter(
+            _ENDED[1:], None, None, since, _READ_MAX, outline=True, omits_hops=True
+        )
         rows = (CoordinationRecord.from_engine(row) for row in reader.history(chosen))
         failed = [one for one in rows if one.completed_at and not one._run]
     by_store: dict[str | None, list[tuple[CoordinationRecord, str]]] = {}

@@ -106,7 +106,7 @@ def _link_and_state(record: CoordinationRecord, alive: Collection[str]) -> tuple
 def _recent(
     context: PageContext, limit: int, states: Sequence[str] | None
 ) -> list[CoordinationRecord]:
-    chosen = history_filter(states, None, None, None, limit, outline=True)
+    chosen = history_filter(states, None, None, None, limit, outline=True, omits_hops=True)
     return [CoordinationRecord.from_engine(row) for row in context.reader.history(chosen)]
 
 

@@ -77,7 +77,7 @@ impl Bus {
         self.events.iter().filter(|it| it.stream == slip.stream).any(|it| match place_of(it) {
             Some((next, true)) => is_forward && next == place + 1,
             Some((next, false)) => next == place - 1,
-            None => it.kind == ENDED,
+            None => it.kind.starts_with(ENDED),
         })
     }
 }

@@ -56,7 +56,7 @@ impl Overlay {
         );
         let mut statement = connection.prepare_cached(&sql)?;
         let mut rows = statement.query(params_from_iter(parameters))?;
-        let mut ahead = self.latest(filter).into_iter().peekable();
+        let mut ahead = self.latest(connection, filter)?.into_iter().peekable();
         let mut found = Vec::new();
         while found.len() < filter.limit {
             let Some(row) = rows.next()? else { break };
@@ -83,7 +83,11 @@ impl Overlay {
     }
 
     /// The newest overlaid coordinations that match the filter, newest first.
-    fn latest(&self, filter: &HistoryFilter) -> Vec<StoredCoordination> {
+    fn latest(
+        &self,
+        connection: &Connection,
+        filter: &HistoryFilter,
+    ) -> Result<Vec<StoredCoordination>> {
         type Found = (Reverse<(Timestamp, i64)>, StoredCoordination);
         let shorten = |found: &mut Vec<Found>| {
             found.sort_unstable_by_key(|(order, _)| *order);
@@ -92,7 +96,9 @@ impl Overlay {
         let mut found: Vec<Found> = Vec::new();
         for OverlayEntry { position, summary } in self.0.values() {
             let stored = summary.get();
-            if filter.matches(&stored) {
+            if filter.matches(&stored)
+                && !(filter.omits_hops && self.is_hop(connection, &stored)?)
+            {
                 found.push((Reverse((stored.created_at, *position)), stored.into_owned()));
             }
             // Truncate along the way to bound memory, since most matches will not make the limit.
@@ -101,16 +107,24 @@ impl Overlay {
             }
         }
         shorten(&mut found);
-        found.into_iter().map(|(_, stored)| stored).collect()
+        Ok(found.into_iter().map(|(_, stored)| stored).collect())
+    }
+
+    /// Whether this is a hop of a choreographed saga that is in this journal.
+    fn is_hop(&self, connection: &Connection, stored: &StoredCoordination) -> Result<bool> {
+        let Some(saga) = &stored.request.root else { return Ok(false) };
+        Ok(self.0.contains_key(saga) || table::exists(connection, saga)?)
     }
 
     /// How many coordinations are in each state.
     pub(crate) fn states(&self, connection: &Connection) -> Result<HashMap<TransactionState, u64>> {
         let _snapshot = super::table::snapshot(connection)?;
         let mut states = states(connection)?;
-        let mut outdated = connection.prepare_cached(
-            "SELECT state FROM coordination_transactions WHERE coordination_id = ?1",
-        )?;
+        let mut outdated = connection.prepare_cached(&format!(
+            "SELECT state FROM coordination_transactions \
+             WHERE coordination_id = ?1 AND NOT {}",
+            super::query::IS_HOP
+        ))?;
         for (id, OverlayEntry { summary, .. }) in
             self.0.iter().filter(|(id, _)| dispatcher::kind_of(id).is_none())
         {
@@ -122,7 +136,9 @@ impl Overlay {
             {
                 *count = count.saturating_sub(1);
             }
-            *states.entry(summary.get().state).or_default() += 1;
+            let stored = summary.get();
+            *states.entry(stored.state).or_default() +=
+                u64::from(!self.is_hop(connection, &stored)?);
         }
         states.retain(|_, count| *count > 0);
         Ok(states)

@@ -59,6 +59,11 @@ pub(crate) const ENDED: &str = "FROM coordination_transactions \
 const IS_DISPATCHER: &str =
     "(coordination_id GLOB 'unanimity.queue/*' OR coordination_id GLOB 'unanimity.schedule/*')";
 
+/// Selects the hops of the choreographed sagas that have a row.
+pub(crate) const IS_HOP: &str = "(instr(coordination_id, '~') AND EXISTS (\
+    SELECT 1 FROM coordination_transactions saga WHERE saga.coordination_id = \
+    json_extract(coordination_transactions.metadata, '$.\"unanimity.stop\".coordination_id')))";
+
 /// Builds the SQL and parameters for a history query. Each state gets a separate SELECT, which
 /// scans the state index in time order. SQLite merges the results and stops at the limit.
 /// `has_sleepers` says whether the owner index from [`table::index_sleepers`] exists.
@@ -117,6 +122,9 @@ fn conditions(filter: &HistoryFilter, state: Option<TransactionState>) -> (Strin
         conditions.push("completed_at IS NULL".to_owned());
     } else if !filter.tombstones {
         conditions.push(format!("coordination_id NOT GLOB '{TOMBSTONE_PREFIX}*'"));
+    }
+    if filter.omits_hops {
+        conditions.push(format!("NOT {IS_HOP}"));
     }
     if let Some(kind) = filter.kind {
         conditions.push("coordination_type = ?".to_owned());
@@ -182,6 +190,20 @@ pub(crate) fn states(connection: &Connection) -> Result<HashMap<TransactionState
     let dispatchers: i64 = connection.prepare_cached(&sql)?.query_row([], |row| row.get(0))?;
     if let Some(count) = states.get_mut(&TransactionState::Preparing) {
         *count = count.saturating_sub(dispatchers.unsigned_abs());
+    }
+    // The subquery reads only the primary key, so other rows are not loaded.
+    let sql = format!(
+        "SELECT state, count(*) FROM coordination_transactions WHERE rowid IN (\
+         SELECT rowid FROM coordination_transactions WHERE instr(coordination_id, '~')) \
+         AND {IS_HOP} GROUP BY +state"
+    );
+    let mut statement = connection.prepare_cached(&sql)?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let state = TransactionState::parse(table::text(row, 0)?);
+        if let Some(count) = state.and_then(|state| states.get_mut(&state)) {
+            *count = count.saturating_sub(row.get::<_, i64>(1)?.unsigned_abs());
+        }
     }
     states.retain(|_, count| *count > 0);
     Ok(states)

@@ -157,6 +157,8 @@ impl<'a> Writer<'a> {
                     self.inner.queue.listener.answer(answers);
                     if let Some(through) = self.appended.take() {
                         self.inner.queue.listener.events_appended(through);
+                        let news = super::super::notifications::StreamNews::Appended(through);
+                        self.inner.outbox.streams_changed(&self.inner.own, news);
                     }
                 }
                 Err(error) => {

@@ -413,6 +413,10 @@ impl ClusterView for ClusterAccess {
 }
 
 impl Consensus for ClusterAccess {
+    fn is_built_in(&self) -> bool {
+        true
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,

@@ -362,6 +362,26 @@ impl Archive for NodeArchive {
         });
     }
 
+    fn count_hops(&self) -> Vec<(TransactionState, Option<CoordinationId>, u64)> {
+        let sql = "SELECT hop.state, iif(saga.id IS NULL, hop.saga, NULL), count(*) FROM (\
+                 SELECT state, json_extract(body, \
+                     '$.records[0][1].request.metadata.\"unanimity.stop\".coordination_id') \
+                 AS saga FROM coordinations \
+                 WHERE number IN (SELECT number FROM coordinations WHERE instr(id, '~'))) AS hop \
+             LEFT JOIN coordinations saga ON saga.id = hop.saga \
+             WHERE hop.saga IS NOT NULL GROUP BY 1, 2";
+        let mut counts = Vec::new();
+        self.scan(sql, [], |row| {
+            let state = TransactionState::parse(&row.get::<_, String>(0)?);
+            let saga =
+                row.get::<_, Option<String>>(1)?.and_then(|it| CoordinationId::new(&it).ok());
+            let count = unsigned(row.get(2)?);
+            counts.extend(state.map(|state| (state, saga, count)));
+            Ok(true)
+        });
+        counts
+    }
+
     fn count_states(&self) -> Vec<(TransactionState, u64)> {
         let mut counts = Vec::new();
         self.scan("SELECT state, count(*) FROM coordinations GROUP BY state", [], |row| {

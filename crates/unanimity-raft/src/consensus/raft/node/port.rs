@@ -140,6 +140,10 @@ impl ReplicatedLog for RaftNode {
 }
 
 impl Consensus for RaftNode {
+    fn is_built_in(&self) -> bool {
+        true
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,
