@@ -149,10 +149,17 @@ async fn transaction(store: &MySqlStore, id: &str, caller: usize) -> Coordinatio
         timeout: TIMEOUT,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     };
     let id = call.id().clone();
     assert_eq!(answer_of(|reply| store.prepare(call, reply)).await, Vote::Commit);
-    let call = DeliveryCall { id: id.clone(), timeout: TIMEOUT, attachment: None, receipt: None };
+    let call = DeliveryCall {
+        id: id.clone(),
+        timeout: TIMEOUT,
+        attachment: None,
+        receipt: None,
+        attempt: None,
+    };
     assert_eq!(answer_of(|reply| store.commit(call, reply)).await, Acknowledgement::Done);
     id
 }

@@ -124,6 +124,7 @@ async fn transaction(store: &RedisStore, id: &str, caller: usize) -> Coordinatio
         timeout: TIMEOUT,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     };
     let id = call.id().clone();
     assert_eq!(answer_of(|reply| store.prepare(call, reply)).await, Vote::Commit);
@@ -133,7 +134,7 @@ async fn transaction(store: &RedisStore, id: &str, caller: usize) -> Coordinatio
 }
 
 fn delivery(id: CoordinationId) -> DeliveryCall {
-    DeliveryCall { id, timeout: TIMEOUT, attachment: None, receipt: None }
+    DeliveryCall { id, timeout: TIMEOUT, attachment: None, receipt: None, attempt: None }
 }
 
 fn keys(caller: usize) -> [String; 2] {

@@ -21,6 +21,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 const SWEEP_EVERY: u32 = 5;
 
 pub(crate) fn start(core: &Arc<Core>) {
+    if core.has_witnesses() && !core.ports.options.marker_period.is_zero() {
+        let interval = core.ports.options.retention_interval;
+        core.ports.runtime.spawn_boxed(super::rewind::expiry::run(Arc::downgrade(core), interval));
+    }
     core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
     if core.manages_runs() {
@@ -79,6 +83,7 @@ async fn run_maintenance(core: Weak<Core>) {
             recoveries = recoveries.wrapping_add(1);
             core.recover(Collector::new(None));
             if recoveries.is_multiple_of(SWEEP_EVERY) {
+                core.poll_notes();
                 core.sweep(None);
             }
         }

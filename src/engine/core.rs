@@ -47,6 +47,7 @@ use super::operator::commands::Command;
 use super::projections::Signals;
 use super::recovery::adoption::LaterAdoptions;
 use super::recovery::followers::Follower;
+use super::rewind::Rewind;
 use super::stores::decision_copies::RETRIES_MAX;
 use super::stores::late_stores::LateStores;
 use super::stores::pauses::Pauses;
@@ -173,6 +174,7 @@ pub(crate) struct Core {
     pub(crate) pauses: Pauses,
     pub(crate) late_stores: LateStores,
     pub(crate) services: Services,
+    pub(crate) rewind: Rewind,
     /// The subscriptions for choreographed sagas.
     pub(crate) subscriptions: Subscriptions,
     pub(crate) this: Weak<Core>,
@@ -209,6 +211,7 @@ impl Core {
             pauses: Pauses::default(),
             late_stores,
             services: Services::default(),
+            rewind: Rewind::default(),
             subscriptions: Subscriptions::default(),
             this: this.clone(),
         })
@@ -433,6 +436,19 @@ impl AnswerSink for JournalListener {
         if let Some(core) = self.0.upgrade() {
             core.signals.wake_all();
             core.post_work(|state, core| state.step_all_runs(core, &RunInput::Notified(u64::MAX)));
+        }
+    }
+
+    fn rewound(&self) {
+        if let Some(core) = self.0.upgrade() {
+            core.post_work(EngineState::journal_rewound);
+        }
+    }
+
+    fn reconnected(&self) {
+        if let Some(core) = self.0.upgrade() {
+            core.post_work(|state, _| state.orphans.forget_all());
+            core.survey(());
         }
     }
 

@@ -323,8 +323,11 @@ impl EngineState {
         }
         if is_end
             && entry.machine.request().metadata.get(UNDOABLE_KEY).is_none()
-            && let Some(stores) = entry.machine.stores_with_markers()
+            && let Some(mut stores) = entry.machine.stores_with_markers()
         {
+            let keeps =
+                |name: &_| core.ports.store(name).and_then(|it| core.attempt_for(&**it, at));
+            stores.retain(|name| keeps(name).is_none());
             let markers = Markers { id: id.clone(), stores, began_at: entry.machine.began_at() };
             self.marker_cleanup.ended(self.sequence, markers);
         }

@@ -34,6 +34,7 @@ pub mod planted;
 mod projections;
 mod recovery;
 mod retention;
+pub mod rewind;
 mod shutdown;
 pub mod stores;
 mod table;
@@ -281,6 +282,9 @@ impl Coordinator {
 
     fn recover_into(&self, report: Collector) {
         let sweep = report.await_sweep();
+        if report.is_start() {
+            self.core.survey(Arc::clone(&sweep));
+        }
         self.core.recover(report.clone());
         self.core.sweep(Some(sweep));
         let wait = self.core.ports.options.recovery_wait;

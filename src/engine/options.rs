@@ -45,6 +45,9 @@ pub struct Options {
     /// How long finished coordinations are kept (`retention.finished_days`), or `None` to keep them
     /// forever.
     pub retention: Option<Duration>,
+    /// How long stores keep their commit markers (`retention.marker_days`). Zero deletes each one
+    /// when its coordination has finished.
+    pub marker_period: Duration,
     /// How often expired coordinations are removed.
     pub retention_interval: Duration,
     /// The size in bytes of the largest value that a two-phase commit's record stores in full
@@ -78,6 +81,7 @@ impl Default for Options {
             recovery_interval: Duration::from_secs(1),
             orphan_interval: Duration::from_secs(60),
             retention: Some(Duration::from_secs(30 * 86_400)),
+            marker_period: Duration::from_secs(2 * 86_400),
             retention_interval: Duration::from_secs(3_600),
             journal_values_max: None,
             recovery_wait: Duration::from_secs(10),

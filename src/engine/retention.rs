@@ -1,6 +1,7 @@
 //! Removes finished coordinations, first from the stores and then from the journal.
 //!
-//! **Markers** ("already committed") are removed soon after a coordination's end record is on disk.
+//! **Markers** ("already committed") that a store does not keep ([`super::rewind`]) are removed
+//! soon after a coordination's end record is on disk.
 //! If a marker were removed earlier, a commit repeated after a crash would get the response "never
 //! prepared". Each end record therefore waits here until a later record from this process is known
 //! to be on disk, which suffices because the journal is totally ordered. Markers are then removed
@@ -43,6 +44,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
 use crate::protocol::retention_schedule::Schedule;
+use crate::protocol::rewind::{NoteChange, Notes};
 
 use self::decisions::Decisions;
 use super::clock::Clock;
@@ -75,7 +77,9 @@ pub(crate) struct MarkerCleanup {
 impl MarkerCleanup {
     /// Notes that a coordination's end record is this process's append number `sequence`.
     pub(crate) fn ended(&mut self, sequence: u64, markers: Markers) {
-        self.waiting.push_back((sequence, markers));
+        if !markers.stores.is_empty() {
+            self.waiting.push_back((sequence, markers));
+        }
     }
 
     /// Called when everything up to append number `sequence` is on disk.
@@ -359,6 +363,7 @@ impl History {
             if let Some(Policy { longer, is_on_demand }) = policy {
                 // A part begins after its whole, so it is on the same page or an earlier one.
                 let requests = removable(&fresh, &cleared, until, is_on_demand, &mut removal);
+                self.free(&fresh, |it| requests.iter().any(|one| one.id == *it)).await?;
                 let age = Clock::start().now().since(until) + longer;
                 decisions.remove(&mut removal, &fresh, requests, age).await?;
                 // The journal is about to remove these, although their stores were never cleared.
@@ -385,7 +390,10 @@ impl History {
             let some: Vec<&StoredCoordination> = some.iter().rev().collect();
             let (cleared, done) = self.clear(&some, until).await?;
             done?;
-            requests.extend(removable(&some, &cleared, until, true, &mut removal));
+            let chosen = removable(&some, &cleared, until, true, &mut removal);
+            self.free(&some, |it| !cleared.contains(it) && chosen.iter().any(|one| one.id == *it))
+                .await?;
+            requests.extend(chosen);
         }
         // A repeat must find either the request or its tombstone at all times.
         for some in found.chunks(PAGE).filter(|_| !may_run_again) {
@@ -406,6 +414,19 @@ impl History {
             kept.extend(ids.into_iter().filter(|id| !gone.contains(id)));
         }
         Ok((removed, kept))
+    }
+
+    /// Notes that the markers of the chosen coordinations no longer count, in any store.
+    async fn free(
+        &self,
+        found: &[&StoredCoordination],
+        is_chosen: impl Fn(&CoordinationId) -> bool,
+    ) -> Result<(), JournalError> {
+        let chosen = found.iter().filter(|it| is_chosen(&it.request.id));
+        let Some(latest) = chosen.map(|it| it.created_at).max() else { return Ok(()) };
+        let update = |change| answer_of(|reply| self.journal.notes(change, Notes::PREFIX, reply));
+        let notes = Notes::parse(&update(NoteChange::default()).await?);
+        update(NoteChange::default().freed(&notes, latest)).await.map(drop)
     }
 
     /// Clears those coordinations that had finished by `until` from this service's stores. Returns

@@ -156,6 +156,7 @@ pub(super) fn prepare_call(
         timeout,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     }
 }
 

@@ -151,6 +151,7 @@ pub(super) fn prepare_call(
         timeout,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     }
 }
 
@@ -185,6 +186,7 @@ pub(super) fn delivery(id: &str) -> DeliveryCall {
         timeout: PATIENCE,
         attachment: None,
         receipt: None,
+        attempt: None,
     }
 }
 

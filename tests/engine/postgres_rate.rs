@@ -77,6 +77,7 @@ fn ask(store: &str, id: &str, account: u32) -> PrepareCall {
         timeout: PATIENCE,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     }
 }
 
@@ -92,8 +93,13 @@ async fn coordinate(stores: &[(&'static str, PostgresStore); 2], id: String, acc
     let id = CoordinationId::new(&id).unwrap();
     let answers = stores.each_ref().map(|(_, store)| {
         let (sender, answer) = oneshot::channel();
-        let call =
-            DeliveryCall { id: id.clone(), timeout: PATIENCE, attachment: None, receipt: None };
+        let call = DeliveryCall {
+            id: id.clone(),
+            timeout: PATIENCE,
+            attachment: None,
+            receipt: None,
+            attempt: None,
+        };
         store.commit(call, Reply::new(move |answer| sender.send(answer).unwrap()));
         answer
     });

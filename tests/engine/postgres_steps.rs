@@ -98,6 +98,7 @@ impl<'c> Bank<'c> {
             timeout: PATIENCE,
             attachment: None,
             fences: Arc::default(),
+            attempt: None,
         };
         self.store.prepare(prepare, Reply::new(move |vote| sender.send(vote).unwrap()));
         assert_eq!(wait(&votes), Vote::Commit);
@@ -106,7 +107,8 @@ impl<'c> Bank<'c> {
     fn commit(&self, id: &str) {
         let (sender, answers) = channel();
         let id = step_call(id, Execute, vec![execute("", &[])]).id().clone();
-        let delivery = DeliveryCall { id, timeout: PATIENCE, attachment: None, receipt: None };
+        let delivery =
+            DeliveryCall { id, timeout: PATIENCE, attachment: None, receipt: None, attempt: None };
         self.store.commit(delivery, Reply::new(move |answer| sender.send(answer).unwrap()));
         assert_eq!(wait(&answers), Acknowledgement::Done);
     }

@@ -558,6 +558,13 @@ TABLE = (
         30,
     ),
     Key(
+        "retention.marker_days",
+        Kind("number", 0, 365),
+        "The number of days for which stores keep the markers of their commits, so that a journal "
+        "that has lost records repeats nothing. 0 keeps none.",
+        2,
+    ),
+    Key(
         "retention.retention_interval_seconds",
         _SECONDS,
         "How often finished coordinations that are past their retention period are deleted. The "

@@ -12,7 +12,7 @@ GROUPS = {
     "workflows": "worker send queue rerun cancel-all retry-all rerun-all check-workflows",
     "locks": "locks deadlocks reset-tokens",
     "stores and their data": "pause resume compare erase adopt events",
-    "the journal": "backup restore move migrate gc export",
+    "the journal": "backup restore reconcile move migrate gc export",
     "the cluster": "node raft",
     "setup": "config completion version",
 }

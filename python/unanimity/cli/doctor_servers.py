@@ -38,6 +38,13 @@ def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
 def journal_findings(facts: dict[str, str]) -> Iterator[Finding]:
     """Check the journal's server, given facts that were just read from it."""
     yield from _server_findings("journal", facts, time.time())
+    is_awaited = facts.get("synchronous_standby_names") and facts["synchronous_commit"] != "local"
+    if int(facts.get("standbys", 0)) and not is_awaited:
+        yield note(
+            "journal",
+            "the server has an asynchronous standby, so a failover can lose the latest records",
+            "set synchronous_standby_names, or see docs/operate/backup.md for what a loss costs",
+        )
     if "held_by" in facts:
         yield warning("journal", facts["held_by"], facts["held_remedy"])
 

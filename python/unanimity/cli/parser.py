@@ -662,6 +662,18 @@ def _add_maintenance(verbs: Verbs) -> None:
     _add_number(
         migrate, "--wait", seconds, 60.0, "how long to keep retrying a table that is in use"
     )
+    reconcile = _add_journal_command(
+        verbs, "reconcile", "list the commits that the journal has lost in a failover or a restore"
+    )
+    _add_flag(reconcile, "--apply", "acknowledge the loss, so that it is no longer reported")
+    prepared = "is listed as prepared"
+    for decision, which in (("commit", f"{prepared}, or has parked a run"), ("abort", prepared)):
+        reconcile.add_argument(
+            f"--{decision}",
+            action="append",
+            metavar="ID",
+            help=f"{decision} a transaction that {which}; can be repeated",
+        )
     gc = _add_journal_command(
         verbs,
         "gc",

@@ -144,7 +144,10 @@ impl Core {
 
     /// The operations for the begin record, if it omits private or large values. In a two-phase
     /// commit only the stores need those values, and they have staged them.
-    fn recorded_operations(&self, request: &CoordinationRequest) -> Option<Vec<Operation>> {
+    pub(crate) fn recorded_operations(
+        &self,
+        request: &CoordinationRequest,
+    ) -> Option<Vec<Operation>> {
         if request.kind != CoordinationType::TwoPhaseCommit {
             return None;
         }

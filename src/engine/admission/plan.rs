@@ -121,7 +121,8 @@ impl Core {
                 })?,
             CoordinationType::TwoPhaseCommit => {
                 let plan = self.two_phase_plan(request);
-                Coordination::TwoPhase(TwoPhase::from_records(assignment, plan, records))
+                let machine = TwoPhase::from_records(assignment, plan, records);
+                Coordination::TwoPhase(machine.asking_stores(self.asks_stores(request)))
             }
             CoordinationType::SagaOrchestration => {
                 // The saga was validated when it started. If a store can no longer compensate a

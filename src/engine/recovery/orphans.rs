@@ -3,7 +3,8 @@
 //! Invariant: a prepared transaction is rolled back as an orphan only if three conditions hold. The
 //! journal does not know it. The store can distinguish this journal's transactions from others. No
 //! live process can be about to record it, because either no other process has the journal open or
-//! the safety interval has passed. Copies of a journal have one id: see [`Unrecorded`].
+//! the safety interval has passed. Copies of a journal have one id: see [`Unrecorded`]. The other
+//! stores are asked first, in case the journal has lost the commit (`rewind::witnesses`).
 //!
 //! Resolves the transactions that a process had prepared before another process took over their
 //! coordination.
@@ -20,17 +21,20 @@ use std::time::Duration;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{StoredCoordination, Unrecorded};
-use crate::model::ids::CoordinationId;
-use crate::model::outcome::{Decision, TransactionState};
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::intervention::Intervention;
+use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{DeliveryCall, Participant};
 use crate::protocol::retry::{Backoff, Delays};
+use crate::protocol::two_phase::COMMITTED_BEFORE;
 
 use super::reports::PendingSweep;
 use crate::engine::Found;
 use crate::engine::core::Core;
 use crate::engine::planted::Bug;
+use crate::engine::rewind::witnesses::Orphan;
 use crate::engine::table::Table;
 
 /// Kept by every step of a sweep that a caller waits for.
@@ -41,6 +45,11 @@ type Awaited = Option<Arc<PendingSweep>>;
 pub(crate) struct Orphans(HashMap<(usize, CoordinationId), Timestamp>);
 
 impl Orphans {
+    /// Restarts the safety intervals, so that other processes can record lost commits again.
+    pub(crate) fn forget_all(&mut self) {
+        self.0.clear();
+    }
+
     /// Looks for orphans among a store's prepared transactions.
     pub(crate) fn listed(
         &mut self,
@@ -50,6 +59,7 @@ impl Orphans {
         ids: Vec<CoordinationId>,
         awaited: Awaited,
     ) {
+        core.release_held(&core.ports.stores[store].0, &ids);
         let listed: HashSet<&CoordinationId> = ids.iter().collect();
         self.0.retain(|(at, id), _| *at != store || listed.contains(id));
         for id in ids {
@@ -108,75 +118,111 @@ impl Core {
         has_waited: bool,
         awaited: Awaited,
     ) {
-        let (same_id, name) = (id.clone(), self.ports.stores[store].0.clone());
+        let same_id = id.clone();
         let reply = self.reply(move |core, found: Result<Option<Found>, _>| {
-            let decision = match found {
-                Ok(None) if is_unrecorded => {
-                    let (coordination, store) = (&same_id, &name);
-                    tracing::warn!(
-                        %coordination,
-                        %store,
-                        "rolling back an orphaned prepared transaction"
-                    );
-                    Decision::Abort
+            let Ok(found) = found else { return };
+            let stored = found.as_ref().map(|it| &it.stored);
+            let (name, waits) = (&core.ports.stores[store].0, (is_unrecorded, has_waited));
+            if !(core.has_witnesses() && stored.is_none_or(|it| is_stray(it, name))) {
+                return core.settle_orphan(store, same_id, found, waits, awaited);
+            }
+            let (core, finished) = (Arc::clone(core), stored.map(|it| it.created_at));
+            core.ports.runtime.clone().spawn_boxed(async move {
+                match core.judge_orphan(&same_id, &core.ports.stores[store].0, finished).await {
+                    Some(Orphan::Uncommitted) => core.post_work(move |state, core| {
+                        // The process may have reconnected since.
+                        if state.orphans.0.contains_key(&(store, same_id.clone())) {
+                            core.settle_orphan(store, same_id, found, waits, awaited);
+                        }
+                    }),
+                    Some(Orphan::Resolved(decision)) => core.post_work(move |state, core| {
+                        core.end_orphan(&state.table, store, (same_id, None), decision, awaited);
+                    }),
+                    None => {}
                 }
-                Ok(None)
-                    if has_waited && core.ports.journal.unrecorded() == Unrecorded::Foreign =>
-                {
-                    tracing::warn!(
-                        coordination = %same_id,
-                        store = %name,
-                        "leaving a prepared transaction to another copy of this journal; if no \
-                         other copy exists any more, run `unanimity backup` and `unanimity restore`"
-                    );
-                    // Warn again after another interval.
-                    return core.post_work(move |state, _| {
-                        state.orphans.0.remove(&(store, same_id));
-                    });
-                }
-                Ok(None) if has_waited && !core.ports.stores[store].2 => {
-                    tracing::warn!(
-                        coordination = %same_id,
-                        store = %name,
-                        "leaving a prepared transaction that this journal does not know; if no \
-                         other journal has it, finish it by hand (see docs/operate/backup.md)"
-                    );
-                    // Warn again after another interval.
-                    return core.post_work(move |state, _| {
-                        state.orphans.0.remove(&(store, same_id));
-                    });
-                }
-                // The coordination has finished, but the transaction is still prepared. Either the
-                // store responded too late or the list predates the delivery, so deliver the
-                // decision again.
-                Ok(Some(Found {
-                    stored: StoredCoordination { outcome: Some(end), decision, .. },
-                    ..
-                })) => {
-                    // An operator may have resolved it against its decision.
-                    match (decision, end.state) {
-                        (Some(Decision::Commit), TransactionState::Committed) => Decision::Commit,
-                        _ => Decision::Abort,
-                    }
-                }
-                // The coordination is aborting in another process. If this process's prepare
-                // arrived after its abort, the store may let only this process roll it back.
-                Ok(Some(Found { stored, .. }))
-                    if has_waited
-                        && to_deliver(&stored) == Some(Decision::Abort)
-                        && core.pauses.of(&name).is_none()
-                        && !Bug::KeepsPrepared.is_planted()
-                        && !Bug::KeepsLatePrepare.is_planted() =>
-                {
-                    Decision::Abort
-                }
-                _ => return,
-            };
-            core.post_work(move |state, core| {
-                core.end_orphan(&state.table, store, same_id, decision, awaited);
             });
         });
         self.find_stored(&id, reply);
+    }
+
+    /// Acts on what the journal has for a prepared transaction.
+    fn settle_orphan(
+        &self,
+        store: usize,
+        id: CoordinationId,
+        found: Option<Found>,
+        (is_unrecorded, has_waited): (bool, bool),
+        awaited: Awaited,
+    ) {
+        let (name, began) =
+            (&self.ports.stores[store].0, found.as_ref().map(|it| it.stored.created_at));
+        let decision = match found {
+            None if is_unrecorded => {
+                let (coordination, store) = (&id, name);
+                tracing::warn!(
+                    %coordination,
+                    %store,
+                    "rolling back an orphaned prepared transaction"
+                );
+                Decision::Abort
+            }
+            None if has_waited && self.ports.journal.unrecorded() == Unrecorded::Foreign => {
+                tracing::warn!(
+                    coordination = %id,
+                    store = %name,
+                    "leaving a prepared transaction to another copy of this journal; if no \
+                     other copy exists any more, run `unanimity backup` and `unanimity restore`"
+                );
+                // Warn again after another interval.
+                return self.post_work(move |state, _| {
+                    state.orphans.0.remove(&(store, id));
+                });
+            }
+            None if has_waited && !self.ports.stores[store].2 => {
+                tracing::warn!(
+                    coordination = %id,
+                    store = %name,
+                    "leaving a prepared transaction that this journal does not know; if no \
+                     other journal has it, finish it by hand (see docs/operate/backup.md)"
+                );
+                // Warn again after another interval.
+                return self.post_work(move |state, _| {
+                    state.orphans.0.remove(&(store, id));
+                });
+            }
+            // The coordination has finished, but the transaction is still prepared. Either the
+            // store responded too late or the list predates the delivery, so deliver the
+            // decision again.
+            Some(Found {
+                stored: ref stored @ StoredCoordination { outcome: Some(ref end), decision, .. },
+                ..
+            }) => {
+                // An operator may have resolved it against its decision.
+                match (decision, end.state) {
+                    (Some(Decision::Commit), TransactionState::Committed)
+                        if may_have_prepared(stored, name) || !self.ports.stores[store].2 =>
+                    {
+                        Decision::Commit
+                    }
+                    _ => Decision::Abort,
+                }
+            }
+            // The coordination is aborting in another process. If this process's prepare
+            // arrived after its abort, the store may let only this process roll it back.
+            Some(Found { stored, .. })
+                if has_waited
+                    && to_deliver(&stored) == Some(Decision::Abort)
+                    && self.pauses.of(name).is_none()
+                    && !Bug::KeepsPrepared.is_planted()
+                    && !Bug::KeepsLatePrepare.is_planted() =>
+            {
+                Decision::Abort
+            }
+            _ => return,
+        };
+        self.post_work(move |state, core| {
+            core.end_orphan(&state.table, store, (id, began), decision, awaited);
+        });
     }
 
     /// Resolves a prepared transaction that no other process will finish, unless this process has
@@ -185,13 +231,13 @@ impl Core {
         &self,
         table: &Table,
         store: usize,
-        id: CoordinationId,
+        (id, began): (CoordinationId, Option<Timestamp>),
         decision: Decision,
         awaited: Awaited,
     ) {
         if table.slot_of(&id).is_none() {
             // If this fails, the next sweep retries it.
-            self.deliver_unchecked(&*self.ports.stores[store].1, id, decision, awaited);
+            self.deliver_unchecked(&*self.ports.stores[store].1, (id, began), decision, awaited);
         }
     }
 
@@ -199,13 +245,14 @@ impl Core {
     fn deliver_unchecked(
         &self,
         store: &dyn Participant,
-        id: CoordinationId,
+        (id, began): (CoordinationId, Option<Timestamp>),
         decision: Decision,
         awaited: Awaited,
     ) {
         let reply = Reply::new(move |_| drop(awaited));
         let timeout = self.ports.options.commit_timeout;
-        let call = DeliveryCall { id, timeout, attachment: None, receipt: None };
+        let attempt = began.and_then(|at| self.attempt_for(store, at));
+        let call = DeliveryCall { id, timeout, attachment: None, receipt: None, attempt };
         match decision {
             Decision::Commit => store.commit(call, reply),
             Decision::Abort => store.abort(call, reply),
@@ -219,13 +266,13 @@ impl Core {
         }
     }
 
-    fn deliver_once(&self, request: &CoordinationRequest, decision: Decision) {
+    fn deliver_once(&self, request: &CoordinationRequest, began: Timestamp, decision: Decision) {
         let prepared = request.stores.iter().enumerate();
         let prepared = prepared.filter(|(index, _)| request.last_resource() != Some(*index));
         for (_, name) in prepared.filter(|(_, name)| self.pauses.of(name).is_none()) {
             let Some(store) = self.ports.store(name) else { continue };
             // Only the new owner's deliveries count.
-            self.deliver_unchecked(&**store, request.id.clone(), decision, None);
+            self.deliver_unchecked(&**store, (request.id.clone(), Some(began)), decision, None);
         }
     }
 }
@@ -250,7 +297,7 @@ async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>
             Ok(None) => return,
             Ok(Some(stored)) => {
                 if let (Some(decision), Some(core)) = (to_deliver(&stored), Core::running(&this)) {
-                    core.deliver_once(&request, decision);
+                    core.deliver_once(&request, stored.created_at, decision);
                 }
                 if stored.completed_at.is_some() {
                     return;
@@ -267,7 +314,24 @@ async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>
     }
 }
 
+/// Whether a coordination may have prepared something in a store. If not, an earlier one with its
+/// id has.
+fn may_have_prepared(stored: &StoredCoordination, store: &StoreName) -> bool {
+    let has_only_read =
+        |it: &StoreSummary| it.store == *store && it.vote.as_deref() == Some("READ_ONLY");
+    stored.request.stores.contains(store) && !stored.stores.iter().any(has_only_read)
+}
+
+/// Whether a coordination has finished without a commit in a store, and no operator has had a say.
+fn is_stray(stored: &StoredCoordination, store: &StoreName) -> bool {
+    stored.outcome.is_some()
+        && !(stored.decision == Some(Decision::Commit) && may_have_prepared(stored, store))
+        && stored.manual_actions().iter().all(|it| it.action == Intervention::Aborted)
+}
+
 /// The decision to deliver, unless a store has rejected it, in which case an operator must act.
 fn to_deliver(stored: &StoredCoordination) -> Option<Decision> {
-    stored.decision.filter(|_| stored.state != TransactionState::Failed)
+    // What a repeat of a lost commit finds prepared is not its own.
+    let is_repeat = stored.reason.as_ref().is_some_and(|it| it.code == COMMITTED_BEFORE);
+    stored.decision.filter(|_| stored.state != TransactionState::Failed && !is_repeat)
 }

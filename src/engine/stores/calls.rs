@@ -84,6 +84,7 @@ impl EngineState {
             return self.deliver_to_last_resource(core, key, (participant, call), timeout, adapter);
         }
         let attachment = entry.attachment.clone();
+        let attempt = core.attempt_for(&**adapter, entry.begin_time());
         if call == TwoPhaseCall::Prepare {
             let request = Arc::clone(request);
             let point = store.clone();
@@ -95,11 +96,14 @@ impl EngineState {
             });
             let fences = core.fences(entry, participant);
             let timeout = timeout_for_store(timeout);
-            let call = PrepareCall { request, store, timeout, attachment, fences };
-            return adapter.prepare(call, reply);
+            let call = PrepareCall { request, store, timeout, attachment, fences, attempt };
+            let adapter = Arc::clone(adapter);
+            let prepare = move |call, reply| adapter.prepare(call, reply);
+            return core.call_unless_repeated((call, false), prepare, reply);
         }
         let receipt = entry.machine.receipt(participant);
-        let delivery = DeliveryCall { id: request.id.clone(), timeout, attachment, receipt };
+        let delivery =
+            DeliveryCall { id: request.id.clone(), timeout, attachment, receipt, attempt };
         let reply = core.reply(move |core, answer: Acknowledgement| {
             let answer = shorten_acknowledgement(answer);
             failpoint::hit("after_ask", &failpoint_subject(call.as_str(), store.as_str()));
@@ -108,7 +112,7 @@ impl EngineState {
         });
         match call {
             TwoPhaseCall::Commit => adapter.commit(delivery, reply),
-            _ => adapter.abort(delivery, reply),
+            _ => core.abort_own(entry, (participant, adapter), delivery, reply),
         }
     }
 
@@ -173,9 +177,29 @@ impl EngineState {
         if let Some((participant, until)) = last {
             return self.call_last_resource(core, key, (participant, until), &effect);
         }
-        let (Some(entry), Some(consensus)) = (self.table.get_mut(key), &core.ports.consensus)
-        else {
-            return;
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let request = entry.machine.request();
+        let adopted = (entry.locks.is_resumed && core.asks_stores(request))
+            .then(|| (Arc::clone(request), entry.begin_time()));
+        // Without a decision elsewhere, a store may have a commit that the journal has lost.
+        let conclude = move |core: &Core, status| {
+            let read = move |core: &Core, status| core.post_input(key, Input::DecisionRead(status));
+            match adopted.filter(|_| status == DecisionStatus::Open) {
+                Some((request, began)) => {
+                    core.read_from_stores(
+                        request,
+                        began,
+                        core.reply(move |core, it| read(core, it)),
+                    );
+                }
+                None => read(core, status),
+            }
+        };
+        let Some(consensus) = &core.ports.consensus else {
+            return match effect {
+                Effect::Propose { .. } => core.post_input(key, Input::Proposed { taken: true }),
+                _ => conclude(core, DecisionStatus::Open),
+            };
         };
         let stopwatch = core.stopwatch(entry.machine.request());
         if let Effect::Propose { decision } = effect {
@@ -203,7 +227,7 @@ impl EngineState {
                     core.note_consensus(status != DecisionStatus::Unknown);
                 }
                 core.observe_decision_read(stopwatch.as_ref(), &status);
-                core.post_input(key, Input::DecisionRead(status));
+                conclude(core, status);
             });
             consensus.read_verdict(entry.id(), reply);
         }

@@ -240,7 +240,9 @@ impl EngineState {
                 let fences = core.fences(entry, participant);
                 let read_only = entry.machine.read_only_stores();
                 let repeated = Arc::clone(&request);
-                let work = PrepareCall { request, store, timeout, attachment, fences };
+                let Some(adapter) = core.ports.store(&store).cloned() else { return };
+                let attempt = core.attempt_for(&*adapter, entry.begin_time());
+                let work = PrepareCall { request, store, timeout, attachment, fences, attempt };
                 let point = work.store.clone();
                 let reply =
                     core.row_reply(key, (point, stopwatch), "decide", move |answer| match answer {
@@ -263,11 +265,17 @@ impl EngineState {
                             Input::Proposed { taken: false }
                         }
                     });
-                let call = DecideCall { work, read_only };
-                match enlisted {
-                    Some(enlisted) => enlisted.decide(core.ports.journal.cluster(), call, reply),
-                    None => last.decide(call, reply),
-                }
+                let (cluster, is_enlisted) =
+                    (core.ports.journal.cluster().clone(), enlisted.is_some());
+                let decide = move |work, reply| {
+                    let call = DecideCall { work, read_only: read_only.clone() };
+                    if let Some(enlisted) = &enlisted {
+                        enlisted.decide(&cluster, call, reply);
+                    } else if let Some(last) = adapter.last_resource() {
+                        last.decide(call, reply);
+                    }
+                };
+                core.call_unless_repeated((work, is_enlisted), decide, reply);
             }
             Effect::Propose { decision: Decision::Abort } => {
                 failpoint::hit("before_ask", &failpoint_subject("forbid", store.as_str()));
@@ -278,8 +286,9 @@ impl EngineState {
             }
             _ => {
                 failpoint::hit("before_ask", &failpoint_subject("read", store.as_str()));
+                let (own, name) = ((row.id.clone(), entry.begin_time()), store.clone());
                 let reply = core.row_reply(key, (store, stopwatch), "read", Input::DecisionRead);
-                last.read(row, reply);
+                last.read(row, core.read_own_row(own, &name, reply));
             }
         }
     }

@@ -282,6 +282,7 @@ pub(crate) fn delivery(id: &str) -> DeliveryCall {
         timeout: PATIENCE,
         attachment: None,
         receipt: None,
+        attempt: None,
     }
 }
 
@@ -308,6 +309,7 @@ fn prepare_call(timeout: Duration, id: &str, bodies: Vec<Value>, fences: &[Fence
         timeout,
         attachment: None,
         fences: fences.into(),
+        attempt: None,
     }
 }
 

@@ -96,10 +96,10 @@ def test_the_help_lists_every_verb_once(capsys: pytest.CaptureFixture[str]) -> N
 def test_every_verb_is_called_by_some_test_of_this_file() -> None:
     # These have separate tests: test_control, test_console, test_backup, test_audit,
     # test_workflows_processes, test_adopt, test_move, test_every_journal, test_cli_worker,
-    # test_cli_operating and test_token_floors.
+    # test_cli_operating, test_token_floors and test_rewound_journals.
     own = ("reset-tokens", "abort", "pause", "resume", "console", "backup", "restore", "compare")
     own += ("send", "check-workflows", "adopt", "move", "erase", "worker")
-    own += ("queue", "rerun", "cancel-all", "retry-all", "rerun-all")
+    own += ("queue", "rerun", "cancel-all", "retry-all", "rerun-all", "reconcile")
     ways = {*JOURNAL_VERBS, *OTHERS, *own, "deadlocks", "raft", "node"}
     assert {verb.name for verb in verbs()} == ways
 

@@ -238,11 +238,6 @@ async def test_a_restored_journal_follows_the_later_decisions_of_its_nodes(
         assert (await service.wait_for("open", timeout=30)).success is keeps_node
 
 
-@pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="applied twice"),
-    reason="a store forgets a transaction within seconds of its end",
-)
 async def test_a_restored_run_does_not_repeat_a_later_transaction(tmp_path):
     journal, backup = str(tmp_path / "journal.db"), str(tmp_path / "backup.db")
 
@@ -272,7 +267,6 @@ async def test_a_restored_run_does_not_repeat_a_later_transaction(tmp_path):
         ).returncode == 0
         await service.send("pay", "go", None)
         await payment.result(timeout=30)
-        await until(lambda: not count("unanimity_applied") + count("unanimity_decisions"))
     assert run("restore", backup, "--journal", journal).returncode == 0
     async with make_service() as service:
         await service.send("pay", "go", None)

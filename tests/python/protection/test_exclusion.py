@@ -1121,7 +1121,8 @@ IS_CLEAN = (
 )
 data, rows, own = {}, SqliteStore("rows.db"), sqlite3.connect("rows.db", check_same_thread=False)
 outbox = SqliteStore("outbox.db", serves_outbox=True)
-service = CoordinationService({"rows": rows, "notes": Notes("notes.db"), "outbox": outbox})
+stores = {"rows": rows, "notes": Notes("notes.db"), "outbox": outbox}
+service = CoordinationService(stores, config={"retention": {"marker_days": 0}})
 with contextlib.suppress(KeyError), service.protect("job", rows.part("facts"), Part("notes")):
     commit("payment", sys.argv[1])
     raise KeyError

@@ -375,7 +375,7 @@ pub(super) fn requested_reason(stated_reason: &str) -> Reason {
 }
 
 /// The error code for an operator's decision.
-pub(super) const RESOLVED: &str = "transaction.resolved";
+pub const RESOLVED: &str = "transaction.resolved";
 
 pub(super) fn resolved_reason(stated_reason: &str) -> Reason {
     Reason::new(RESOLVED, Intervention::Resolved.note(stated_reason))

@@ -75,6 +75,7 @@ pub mod restore;
 pub mod retention_schedule;
 pub mod retry;
 pub mod reused_id;
+pub mod rewind;
 pub mod saga;
 pub mod service_record;
 pub mod snapshot;

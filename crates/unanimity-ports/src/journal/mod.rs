@@ -77,6 +77,7 @@ use crate::model::time::Timestamp;
 use crate::model::workflow::run::Message;
 #[doc(hidden)]
 pub use crate::protocol::fold;
+pub use crate::protocol::rewind::NoteChange;
 pub use crate::protocol::startup::OwnerState;
 pub use crate::protocol::stored::StoredCoordination;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
@@ -236,6 +237,13 @@ pub trait AnswerSink: Send + Sync {
 
     /// Called when messages may have arrived without being reported.
     fn notifications_lost(&self) {}
+
+    /// Called when the journal has lost a record that it had confirmed to this process. It rejects
+    /// all records from then on, until [`Journal::resume`].
+    fn rewound(&self) {}
+
+    /// Called when the process has a new connection to the journal, whose server may be another.
+    fn reconnected(&self) {}
 
     /// Called when any process has written a record that [`Record::is_announced`].
     fn published(&self, _run: &CoordinationId) {}
@@ -482,6 +490,9 @@ impl<T> Lost for Result<T, JournalError> {
     }
 }
 
+/// Notes, as keys with their values.
+pub type NoteList = Vec<(String, String)>;
+
 /// The callback that receives the result of a request.
 pub type JournalReply<T> = Reply<Result<T, JournalError>>;
 
@@ -635,6 +646,30 @@ pub trait Journal: Send + Sync {
     /// A process that was considered dead may have lost its record.
     fn services(&self, _own: Option<String>, reply: JournalReply<Vec<ServiceEntry>>) {
         reply.send(Ok(Vec::new()));
+    }
+
+    /// Whether the journal has [`Journal::notes`], and outlives the process. Stores keep their
+    /// markers only for such a journal.
+    fn has_notes(&self) -> bool {
+        false
+    }
+
+    /// Durably applies a change to the notes (`protocol::rewind`), and then reads those whose keys
+    /// start with `prefix`.
+    fn notes(&self, _change: NoteChange, _prefix: &'static str, reply: JournalReply<NoteList>) {
+        reply.send(Ok(Vec::new()));
+    }
+
+    /// Accepts records again after [`AnswerSink::rewound`]. It first advances the counters, and
+    /// writes those of these begins and decisions that it lacks. [`Journal::adopt`] then also
+    /// returns all that this process owns, so the caller must have stopped driving it.
+    fn resume(&self, _again: Vec<Append>, reply: JournalReply<()>) {
+        reply.send(Ok(()));
+    }
+
+    /// Advances the fencing tokens and event positions past any that the journal may have lost.
+    fn advance_counters(&self, reply: JournalReply<()>) {
+        reply.send(Ok(()));
     }
 
     /// Whether this is the only live process that has the journal open.

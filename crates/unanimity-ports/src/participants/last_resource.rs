@@ -13,7 +13,7 @@
 //!    still in flight is then bound to fail, because both use the same primary key.
 //! 3. **Read** returns the durable row. It returns [`DecisionStatus::Open`] only if there is no
 //!    row.
-//! 4. A COMMIT row is kept until [`super::Participant::forget`]. An ABORT row is kept for
+//! 4. A COMMIT row is kept as long as a marker. An ABORT row is kept for
 //!    [`ABORTS_KEPT`], because a stopped process may resume at any time.
 //!
 //! Invariant: the first row written for an id wins. The row's key does not include the store's
@@ -21,10 +21,12 @@
 
 use std::time::Duration;
 
+use super::markers::Attempt;
 use super::{PrepareCall, StoreReply};
 use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
 
@@ -130,15 +132,23 @@ pub trait LastResource: Send + Sync {
 }
 
 /// An open transaction that does not belong to a store, such as one on the user's own connection.
-/// It decides once, on behalf of the store for its database, and must fulfill duty 1.
+/// It decides on behalf of the store for its database, and must fulfill duty 1. After
+/// [`DecideAnswer::CommittedBefore`] it is still open, and a second call replaces the COMMIT row.
 pub trait Enlisted: Send + Sync {
     /// Commits the transaction together with the decision row for `cluster`.
     fn decide(&self, cluster: &ClusterId, call: DecideCall, reply: Reply<DecideAnswer>);
 }
 
-/// Encodes the read-only stores for the decision row.
-pub fn encode_read_only(stores: &[StoreName]) -> String {
-    Value::List(stores.iter().map(|store| store.as_str().into()).collect()).to_json()
+/// Encodes the read-only stores for the decision row. The attempt follows them as a number, which
+/// earlier releases skip.
+pub fn encode_read_only(stores: &[StoreName], attempt: Option<Attempt>) -> String {
+    let names = stores.iter().map(|store| store.as_str().into());
+    Value::List(names.chain(attempt.map(|it| it.time().0.into())).collect()).to_json()
+}
+
+/// Decodes the attempt that [`encode_read_only`] has added.
+pub fn decode_attempt(json: &str) -> Option<Attempt> {
+    Attempt::read(Timestamp(Value::from_json(json).ok()?.as_list()?.last()?.as_int()?))
 }
 
 /// Decodes the read-only stores. Anything other than a list of names yields an empty list.

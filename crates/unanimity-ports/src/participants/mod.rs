@@ -15,7 +15,7 @@
 //!    operations.
 //! 2. **Commit** makes the prepared change visible exactly once. A repeated commit is acknowledged
 //!    again. To recognize it, the store writes a marker atomically with the change, and keeps it
-//!    until [`Participant::forget`].
+//!    until [`Participant::forget`], or until it expires (`markers`).
 //! 3. **Abort** rolls back the prepared change. An unknown id is acknowledged. An abort may arrive
 //!    while the prepare is still running. In that case either the prepare leaves nothing behind, or
 //!    the engine sends another abort when the vote arrives.
@@ -56,6 +56,7 @@ pub mod barrier;
 #[doc(hidden)]
 pub mod key_value;
 pub mod last_resource;
+pub mod markers;
 pub mod outbox;
 #[doc(hidden)]
 pub mod parameters;
@@ -127,6 +128,8 @@ pub struct PrepareCall {
     pub attachment: Option<Attachment>,
     /// The locks that the coordination holds.
     pub fences: Arc<[Fence]>,
+    /// The attempt to write with the marker, if the marker is to be kept.
+    pub attempt: Option<markers::Attempt>,
 }
 
 impl PrepareCall {
@@ -190,6 +193,8 @@ pub struct DeliveryCall {
     pub attachment: Option<Attachment>,
     /// The receipt that version 0.1.0 received with the vote and stored with the decision.
     pub receipt: Option<Receipt>,
+    /// See [`PrepareCall::attempt`].
+    pub attempt: Option<markers::Attempt>,
 }
 
 /// A request for a store to execute or compensate one operation immediately.
@@ -461,6 +466,11 @@ pub trait Participant: Send + Sync {
 
     /// Returns the store as a last resource, if it can be one.
     fn last_resource(&self) -> Option<&dyn last_resource::LastResource> {
+        None
+    }
+
+    /// Returns the store's commit markers, if it can look them up.
+    fn markers(&self) -> Option<&dyn markers::Markers> {
         None
     }
 

@@ -98,6 +98,7 @@ pub(super) fn prepare_call(transaction: &str, operations: Vec<Value>) -> Prepare
         timeout: PATIENCE,
         attachment: None,
         fences: Arc::default(),
+        attempt: None,
     }
 }
 
@@ -120,7 +121,13 @@ pub(super) fn answer<T: Lost + Send + 'static>(question: impl FnOnce(Reply<T>)) 
 }
 
 pub(super) fn delivery(transaction: &str) -> DeliveryCall {
-    DeliveryCall { id: id(transaction), timeout: PATIENCE, attachment: None, receipt: None }
+    DeliveryCall {
+        id: id(transaction),
+        timeout: PATIENCE,
+        attachment: None,
+        receipt: None,
+        attempt: None,
+    }
 }
 
 pub(super) fn attach(store: &dyn Participant) {

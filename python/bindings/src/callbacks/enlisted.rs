@@ -18,6 +18,7 @@ use crate::callbacks::call::{Argument, CallReply, Method};
 use crate::threading::bridge::Shared;
 
 /// Wraps a method `(cluster_id, coordination_id, store_name, read_only)`. It returns `"committed"`,
+/// `"committed_before"` if there is a COMMIT row, in which case the transaction stays open,
 /// `("refused", why)` if the transaction definitely rolled back, or `("away", why)` if the
 /// connection was lost before the commit.
 pub(crate) struct EnlistedTransaction(Arc<Method>);
@@ -33,7 +34,7 @@ impl Enlisted for EnlistedTransaction {
     fn decide(&self, cluster: &ClusterId, call: DecideCall, reply: Reply<DecideAnswer>) {
         let DecideCall { work, read_only } = call;
         let (cluster, id, store) = (cluster.clone(), work.id().clone(), work.store.clone());
-        let read_only = encode_read_only(&read_only);
+        let read_only = encode_read_only(&read_only, work.attempt);
         let arguments = move |py: Python<'_>| {
             let values = (cluster.as_str(), id.as_str(), store.as_str(), read_only.as_str());
             values.into_pyobject(py).map(Bound::<PyTuple>::unbind)
@@ -48,8 +49,10 @@ fn decide_answer_of(answer: Result<&Bound<'_, PyAny>, String>) -> DecideAnswer {
         Ok(answer) => answer,
         Err(message) => return DecideAnswer::Unknown { message },
     };
-    if answer.extract::<String>().is_ok_and(|status| status == "committed") {
-        return DecideAnswer::Committed;
+    match answer.extract::<String>().as_deref() {
+        Ok("committed") => return DecideAnswer::Committed,
+        Ok("committed_before") => return DecideAnswer::CommittedBefore,
+        _ => {}
     }
     match answer.extract::<(String, String)>() {
         Ok((status, reason)) if status == "refused" => DecideAnswer::Refused { reason },

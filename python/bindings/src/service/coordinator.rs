@@ -226,6 +226,24 @@ impl Coordinator {
         self.engine.ask(py, future, locks::texts, |engine, reply| engine.unfinished(ids, reply))
     }
 
+    /// Finds the stores that have committed a run's transaction which the journal has lost.
+    fn stores_that_committed(
+        &self,
+        py: Python<'_>,
+        id: &str,
+        has_met: bool,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let id = checked_id(py, id)?;
+        self.engine
+            .ask(py, future, locks::texts, |it, reply| it.stores_that_committed(id, has_met, reply))
+    }
+
+    /// See `JournalReader.losses`.
+    fn losses(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, crate::threading::futures::plain, |it, reply| it.losses(reply))
+    }
+
     /// Makes `start` fail instead of waiting any longer for a cluster.
     fn cancel_start(&self) {
         self.is_start_cancelled.store(true, Ordering::Relaxed);

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use unanimity::base::clock::now;
 use unanimity::base::reply::Reply;
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
 use unanimity::engine::operator::offline;
+use unanimity::engine::rewind::report;
 use unanimity::engine::with_hops;
 use unanimity::journal::runs::RunQuery;
 use unanimity::journal::streams::Streams;
@@ -21,6 +23,8 @@ use unanimity::journal::{
     self, Journal, JournalError, JournalOptions, Removable, StoredCoordination,
 };
 use unanimity::model::ids::CoordinationId;
+use unanimity::model::outcome::Decision;
+use unanimity::model::time::Timestamp;
 use unanimity::model::workflow::run::MessageBody;
 use unanimity::protocol::operator::Command;
 
@@ -329,9 +333,32 @@ impl JournalReader {
     /// Removes up to `at_most` of those coordinations, and returns the number removed.
     fn remove_ended(&self, py: Python<'_>, age: f64, at_most: u64, all: bool) -> PyResult<u64> {
         let journal = self.for_change(py)?;
-        wait_for(py, |reply| {
+        // No store is cleared. The second note covers the time that the first one takes.
+        let free = || errors::detached(py, || report::free(&**journal, now() - seconds(age)));
+        free()?;
+        let removed = wait_for(py, |reply| {
             journal.retain_some(seconds(age), removable(all), at_most, reply);
-        })
+        })?;
+        free().map(|()| removed)
+    }
+
+    /// The journal's unacknowledged losses, and what is held because of them, as JSON.
+    fn losses(&self, py: Python<'_>, with_commits: bool) -> PyResult<String> {
+        errors::detached(py, || report::as_json(&*self.journal, with_commits))
+    }
+
+    /// Acknowledges the losses that were detected by this time.
+    fn acknowledge_losses(&self, py: Python<'_>, through: i64) -> PyResult<()> {
+        let journal = self.for_change(py)?;
+        errors::detached(py, || report::acknowledge(&**journal, Timestamp(through)))
+    }
+
+    /// Decides a transaction that is held prepared. Returns false if it is not held.
+    fn resolve_held(&self, py: Python<'_>, id: &str, commits: bool) -> PyResult<bool> {
+        let journal = self.for_change(py)?;
+        let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
+        let decision = if commits { Decision::Commit } else { Decision::Abort };
+        errors::detached(py, || report::resolve(&**journal, &id, decision))
     }
 
     /// Reclaims the file's free space, and returns the number of bytes.

@@ -246,6 +246,9 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
         recovery_interval: seconds(config, "recovery_interval_seconds", default.recovery_interval)?,
         orphan_interval: seconds(config, "orphan_interval_seconds", default.orphan_interval)?,
         retention: retention(config)?,
+        marker_period: number::<f64>(config, "marker_days")?
+            .and_then(|days| Duration::try_from_secs_f64(days * 86_400.0).ok())
+            .unwrap_or(default.marker_period),
         retention_interval: seconds(
             config,
             "retention_interval_seconds",

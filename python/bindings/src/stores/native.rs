@@ -83,6 +83,7 @@ impl NativeStore {
             timeout,
             attachment: None,
             fences: fences.into(),
+            attempt: None,
         };
         let bridge = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |vote: Vote| {
@@ -379,8 +380,13 @@ impl NativeStore {
         let py = bridge.py();
         self.open(py)?;
         let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
-        let call =
-            DeliveryCall { id, timeout: Duration::from_secs(60), attachment: None, receipt: None };
+        let call = DeliveryCall {
+            id,
+            timeout: Duration::from_secs(60),
+            attachment: None,
+            receipt: None,
+            attempt: None,
+        };
         let bridge = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |answer: Acknowledgement| {
             let (status, message) = match answer {

@@ -75,6 +75,11 @@ impl Task {
         self.task.failures
     }
 
+    #[getter]
+    fn is_redriven(&self) -> bool {
+        self.task.is_redriven
+    }
+
     fn is_last(&self, policy: &Bound<'_, PyAny>, is_outage: bool) -> PyResult<bool> {
         Ok(self.task.is_last(&*policy_of(policy)?, is_outage))
     }

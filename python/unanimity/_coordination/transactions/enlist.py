@@ -23,7 +23,7 @@ from ..._base.contexts import contextmanager
 from ..._exceptions import ConfigError, InvalidUse, StoreError
 from ..._runtime.cleanup import run_to_completion
 from ..._stores.drivers.connections import OpenConnection, connection_of
-from .enlist_databases import Database, database_of
+from .enlist_databases import CommittedBefore, Database, database_of
 
 _Answer = TypeVar("_Answer")
 
@@ -74,6 +74,7 @@ class EnlistedTransaction:
         """Identify the driver and the database, without sending anything."""
         self.store = ""
         self.commit_requested = False
+        self._has_met_row = False
         self.had_written: bool
         """Whether the transaction had already written something when it was enlisted."""
         self.pending: Counter[object] = Counter()
@@ -179,7 +180,10 @@ class EnlistedTransaction:
         return True
 
     async def decide(self, cluster: str, coordination: str, store: str, read_only: str) -> object:
-        """Write the decision row and commit. Called once, after all other stores have prepared."""
+        """Write the decision row and commit. Called after all other stores have prepared.
+
+        It is called again only to replace the row of a coordination that the journal has removed.
+        """
         self.commit_requested = True
         if self._open is None or self._is_released:
             return "refused", "the enlisted transaction was already rolled back"
@@ -195,7 +199,12 @@ class EnlistedTransaction:
             if self.error is not None:
                 raise self.error
             await connection.flush()
+            if self._has_met_row:
+                await self.database.delete(connection, row)
             await self.database.write(connection, self._transaction, row)
+        except CommittedBefore:
+            self._has_met_row = True
+            return "committed_before"
         except Exception as error:
             self.error = error
             self._is_unchecked = self._xid is not None and not isinstance(error, InvalidUse)

@@ -31,6 +31,18 @@ _OTHER_TABLE = (
 )
 
 
+class CommittedBefore(Exception):
+    """The id has a COMMIT row. The connection's transaction is still usable."""
+
+
+async def _raise_if_decided(connection: OpenConnection, row: Any) -> None:
+    found = await connection.row(f"SELECT decision {_OWN_ROW}", *row[:2])
+    if found == ("COMMIT",):
+        raise CommittedBefore
+    if found is not None:
+        raise StoreError("this coordination is already aborted by a row in unanimity_decisions")
+
+
 class Database(Protocol):
     """The database-specific part of enlisting a connection."""
 
@@ -55,6 +67,10 @@ class Database(Protocol):
 
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
         """Write the decision row: cluster, coordination, store, and the read-only stores."""
+
+    async def delete(self, connection: OpenConnection, row: Any) -> None:
+        """Delete the COMMIT row because of which `write` has raised `CommittedBefore`."""
+        await connection.row(f"DELETE {_OWN_ROW} AND decision = 'COMMIT' RETURNING 1", *row[:2])
 
     async def check_open(self, connection: OpenConnection, transaction: object) -> None:
         """Raise InvalidUse if the transaction has been committed or rolled back."""
@@ -92,15 +108,19 @@ _TRANSACTION = (
 _SELECT_TRANSACTION = f"SELECT {_TRANSACTION}, {_TABLE_LOCATION}"
 # The database and server of a connection never change, so they are not queried again.
 _SELECT_TRANSACTION_SHORT = f"SELECT {_TRANSACTION}, {_TABLE}"
-# Inserts nothing if the transaction or the table is not the expected one.
+# Inserts nothing if the transaction or the table is not the expected one, or the id has a row.
 _ROW = (
     "WITH durable AS (SELECT CASE WHEN current_setting('synchronous_commit') = 'off' "
     "THEN set_config('synchronous_commit', 'on', true) END) "
     "INSERT INTO unanimity_decisions (cluster_id, coordination_id, decision, store_name, read_only)"
     " SELECT CAST(? AS text), CAST(? AS text), 'COMMIT', CAST(? AS text), CAST(? AS text) "
-    "FROM durable WHERE {} = CAST(? AS text) RETURNING 1"
+    "FROM durable WHERE {} = CAST(? AS text) ON CONFLICT DO NOTHING RETURNING 1"
 )
 _ROW_OF_TRANSACTION, _ROW_OF_TABLE = _ROW.format(_TRANSACTION_KEY), _ROW.format(_TABLE)
+_OWN_ROW = (
+    "FROM unanimity_decisions "
+    "WHERE cluster_id = CAST(? AS text) AND coordination_id = CAST(? AS text)"
+)
 _UNDEFINED_TABLE = "42P01"
 # The server's responses to a deferred constraint or trigger, and to a serialization failure.
 _ROLLED_BACK = ("23", "P0", "40")
@@ -165,12 +185,16 @@ class _Postgres(Database):
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
         if isinstance(transaction, str):
             if await connection.row(_ROW_OF_TRANSACTION, *row, transaction) is None:
+                await self.check_open(connection, transaction)
+                await _raise_if_decided(connection, row)
                 raise InvalidUse(_ENDED)
             return
         await self.check_open(connection, transaction)
         table = self._seen[_raw_connection(connection)][0]
         try:
             is_there = await connection.row(_ROW_OF_TABLE, *row, table) is not None
+            if not is_there and await connection.row(f"SELECT {_TABLE}") == (table,):
+                await _raise_if_decided(connection, row)
         except Exception as error:
             if sqlstate_of(error) != _UNDEFINED_TABLE:
                 raise
@@ -296,7 +320,11 @@ class _Sqlite(Database):
     async def write(self, connection: OpenConnection, transaction: object, row: Any) -> None:
         await self._release(connection)
         now = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
-        await connection.row(_SQLITE_ROW, *row, now)
+        try:
+            await connection.row(_SQLITE_ROW, *row, now)
+        except Exception:
+            await _raise_if_decided(connection, row)
+            raise
         # The write lock prevents other prepares, so a prepared row belongs to a dead process.
         staged = await connection.row("SELECT transaction_id, cluster_id FROM unanimity_staged")
         if staged is not None:
@@ -305,6 +333,11 @@ class _Sqlite(Database):
                 "file, but its process has exited; start a service with that journal to finish "
                 "the transaction"
             )
+
+    async def delete(self, connection: OpenConnection, row: Any) -> None:
+        await connection.row(f"SAVEPOINT {_SAVEPOINT}")
+        # Older versions of SQLite have no RETURNING.
+        await connection.row(f"DELETE {_OWN_ROW} AND decision = 'COMMIT'", *row[:2])
 
     async def restore(self, connection: OpenConnection) -> None:
         level = self._original_levels.pop(connection, None)

@@ -231,6 +231,10 @@ class ServiceReader:
         """Count coordinations finished over `age` seconds ago; those with steps only if `all`."""
         return self._call_coordinator(Coordinator.count_ended, age, all)
 
+    def losses(self, with_commits: bool) -> str:
+        """Describe the journal's unacknowledged losses as JSON, always without their commits."""
+        return self._call_coordinator(Coordinator.losses)
+
     def events(self, after: int, limit: int) -> list[Event]:
         """Read the events of all streams after a position."""
         return self._call_coordinator(Streams.next_events, after, limit, 0)

@@ -52,6 +52,7 @@ from ..._workflows.client.run_listing import (
     run_filter,
     summary_of,
 )
+from .losses import stuck_by_losses
 from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
@@ -198,6 +199,7 @@ def find_open_work(
     stuck = _with_causes(stuck, noted)
     if only is None:
         stuck += _dropped(reader, most)
+        stuck += [_entry(*it) for it in stuck_by_losses(reader)]
         stuck += _blocks(location or reader.status()["location"], alive)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():

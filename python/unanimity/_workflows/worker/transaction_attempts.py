@@ -42,6 +42,7 @@ from ..replay.error_policy import (
 )
 from ..replay.run_identity import is_part_of, marks_of
 from .failure_recording import CallFailure
+from .lost_commits import respond_if_lost
 
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
@@ -145,6 +146,9 @@ async def _run(executor: CallExecutor, task: Task) -> None:
     except Exception as error:
         if (seconds := requested_delay(error)) is not None and not is_mistake(error):
             return task.retry_after(seconds)
+        is_final = not (is_interruption(error) or workflows.is_closing)
+        if is_final and await respond_if_lost(executor, task, error):
+            return None
         if is_mistake(error) and isinstance(work, TransactionFunction):
             failure = CallFailure(executor, task, error)
             message = f"{failure.name} has a bug: {failure.report}"

@@ -118,7 +118,10 @@ class World:
         """Make a service on the journal."""
         # Recovery needs no values, so most runs omit the larger file's value from the journal.
         omits = {} if self.level == "strong" else {"journal_values_max_bytes": 256}
-        more.setdefault("config", {"timeouts": TIMEOUTS, **omits})
+        # Only markers that are not kept are removed soon enough to be a crash point.
+        forgets = "store_forg" in os.environ.get("UNANIMITY_CRASH_AT", "")
+        retention = {"retention": {"marker_days": 0}} if forgets else {}
+        more.setdefault("config", {"timeouts": TIMEOUTS, **omits, **retention})
         return CoordinationService(stores, journal=self.journal, **more)
 
     def request(self, name: str, refuser: str = "") -> CoordinationRequest:

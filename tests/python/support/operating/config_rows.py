@@ -37,6 +37,7 @@ from unanimity import (
     PrepareRequest,
     PrepareResult,
     RaftConsensusService,
+    SqliteStore,
     TransactionState,
     UnanimityError,
     durable,
@@ -135,6 +136,23 @@ async def _(world: World) -> None:
             return await service.describe("old") is None
 
         await until(is_gone, "it was removed")
+
+
+@row("retention.marker_days")
+async def _(world: World) -> None:
+    store = SqliteStore(world.folder / "markers.db")
+    async with world.service({"retention": {"marker_days": 0}}, {"rows": store}) as service:
+        for id in ("first", "second"):
+            async with service.transaction(id) as tx:
+                tx.on("rows").execute(f"CREATE TABLE {id} (n)")
+
+        def is_gone() -> bool:
+            with contextlib.closing(sqlite3.connect(world.folder / "markers.db")) as file:
+                return ("first",) not in file.execute(
+                    "SELECT transaction_id FROM unanimity_applied"
+                )
+
+        await until(is_gone, "its marker was deleted")
 
 
 @row("recovery.recovery_interval_seconds")

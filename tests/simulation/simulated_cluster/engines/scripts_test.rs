@@ -262,7 +262,8 @@ fn prepare_after_the_abort(world: &mut World) {
     let (server, host) = (Arc::clone(&world.servers[1]), Arc::clone(&world.process(0).host));
     let store = StoreName::new(server.name).unwrap();
     let fences = Arc::default();
-    let call = PrepareCall { request, store, timeout: MOMENT, attachment: None, fences };
+    let call =
+        PrepareCall { request, store, timeout: MOMENT, attachment: None, fences, attempt: None };
     world.run_for(MOMENT);
     Connection { server, host }.prepare(call, Reply::new(drop));
     world.run_until("the takeover", |world| world.driven(1).contains(&work.id));

@@ -28,6 +28,11 @@ impl Begin {
         Self { journal: journal.to_string(), at }
     }
 
+    /// The time of the begin record, if it is this journal's.
+    pub fn time_in(&self, journal: &ClusterId) -> Option<Timestamp> {
+        (self.journal == journal.as_str()).then_some(self.at)
+    }
+
     /// Reads the form that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         let (journal, at) = text.rsplit_once('@')?;

@@ -50,7 +50,8 @@ mod rules;
 
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
-pub use outcome::timeout_for_store;
+pub use super::lifecycle::RESOLVED;
+pub use outcome::{COMMITTED_BEFORE, timeout_for_store};
 
 use std::time::Duration;
 
@@ -116,6 +117,8 @@ pub struct TwoPhase {
     read_again_at: Timestamp,
     /// The outcome, if an operator resolved the coordination against its decision.
     contradicted_outcome: Option<Outcome>,
+    /// Whether recovery reads the decision from the stores' markers before it presumes an abort.
+    asks_stores: bool,
 }
 
 impl TwoPhase {
@@ -135,6 +138,7 @@ impl TwoPhase {
             failed_reads: 0,
             read_again_at: Timestamp::PAST,
             contradicted_outcome: None,
+            asks_stores: false,
             lifecycle: Lifecycle::new(assignment, now),
             plan,
         }
@@ -846,6 +850,13 @@ impl TwoPhase {
         machine
     }
 
+    /// Makes recovery read the decision if it has no record of one, because the journal may have
+    /// lost that record. The stores' markers then take the place of a consensus service.
+    #[must_use]
+    pub fn asking_stores(self, asks_stores: bool) -> Self {
+        Self { asks_stores, ..self }
+    }
+
     fn fold(&mut self, record: &Record) {
         match record {
             Record::Decision { decision, reason, read_only, receipts } => {
@@ -893,15 +904,14 @@ impl TwoPhase {
                 self.call_unsettled(now, decision, &mut effects);
                 self.end_if_settled(now, &mut effects);
             }
-            None if self.is_decided_externally() => {
+            None if self.is_decided_externally() || self.asks_stores => {
                 self.lifecycle.apply(Rule::ResumedUnknown);
                 self.presume_all_called();
                 effects.push(Effect::ReadDecision);
             }
             None => {
                 self.lifecycle.apply(Rule::ResumedUndecided);
-                let message = "the process that ran it exited before a decision was made";
-                let reason = Reason::new("transaction.aborted.recovery", message);
+                let reason = outcome::recovery_reason();
                 self.presume_all_called();
                 self.record_decision(now, Decision::Abort, Some(reason), &mut effects);
             }

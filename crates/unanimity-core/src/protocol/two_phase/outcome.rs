@@ -17,6 +17,9 @@ use crate::protocol::lifecycle;
 use super::participant::{AbortCause, Delivery, ParticipantState, VoteKind};
 use super::{Effect, State, TwoPhase};
 
+/// The code of an abort because a store has the id's commit, which the journal lacks.
+pub const COMMITTED_BEFORE: &str = "transaction.aborted.committed_before";
+
 fn names<'a>(participants: impl Iterator<Item = &'a ParticipantState>) -> String {
     lifecycle::quoted(participants.map(|participant| &participant.store))
 }
@@ -40,6 +43,12 @@ pub fn timeout_for_store(timeout: Duration) -> Duration {
     timeout.saturating_sub(margin_of(timeout))
 }
 
+/// The abort reason for a coordination that recovery finds undecided.
+pub(super) fn recovery_reason() -> Reason {
+    let message = "the process that ran it exited before a decision was made";
+    Reason::new("transaction.aborted.recovery", message)
+}
+
 fn margin_of(timeout: Duration) -> Duration {
     (timeout / 20).min(Duration::from_millis(250))
 }
@@ -48,6 +57,9 @@ impl TwoPhase {
     /// The abort reason for when neither the last resource nor the consensus service has a
     /// decision.
     pub(super) fn proposal_not_accepted(&self) -> Reason {
+        if !self.is_decided_externally() {
+            return recovery_reason();
+        }
         let Some(last) = self.last else {
             return lifecycle::proposal_not_accepted();
         };
@@ -88,7 +100,7 @@ impl TwoPhase {
                      record of it: store '{store}' reports that {note}. Do not repeat the work \
                      under another id"
                 );
-                ("transaction.aborted.committed_before", message)
+                (COMMITTED_BEFORE, message)
             }
             _ => ("transaction.aborted.no_vote", format!("store '{store}' did not vote: {note}")),
         };
@@ -218,6 +230,12 @@ impl TwoPhase {
     }
 
     fn in_doubt_report(&self) -> (OutcomeKind, Option<String>, Option<String>) {
+        if !self.is_decided_externally() {
+            let message = "in doubt: the journal may have lost the decision, and the stores have \
+                not shown what it was; see `unanimity reconcile`";
+            let code = "transaction.in_doubt".to_owned();
+            return (OutcomeKind::Unknown, Some(code), Some(message.to_owned()));
+        }
         let who =
             self.last.map(|last| format!("last resource '{}'", self.participants[last].store));
         let who = who.as_deref().unwrap_or("consensus service");

@@ -293,6 +293,8 @@ pub struct Task {
     pub crashes: u32,
     /// The earlier failures that have used up a retry.
     pub failures: u32,
+    /// Whether an operator has retried the call.
+    pub is_redriven: bool,
     /// The number of earlier generations, which is part of the idempotency key.
     pub generation: u64,
     /// Whether the attempt counts against a rate limit.

@@ -123,6 +123,7 @@ impl Workflow {
             compensation: None,
             crashes,
             failures: 0,
+            is_redriven: false,
             generation: self.history.generation_number(),
             is_rated: false,
             other_stores: Vec::new(),

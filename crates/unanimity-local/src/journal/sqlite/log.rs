@@ -11,6 +11,7 @@ use super::error::{Result, StorageError};
 use super::outline::{Outline, outline};
 use crate::base::clock::now;
 use crate::journal::Append;
+use crate::journal::{NoteChange, NoteList};
 use crate::model::decode::Decode;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::record::Record;
@@ -267,6 +268,26 @@ pub(crate) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
 /// Records the id of a new journal.
 pub(crate) fn set_cluster(connection: &Connection, cluster: &ClusterId) -> Result<()> {
     Meta("cluster").set(connection, cluster.as_str())
+}
+
+/// Reads the notes, which are entries of `journal_meta` that earlier releases ignore.
+pub(crate) fn notes(connection: &Connection, prefix: &str) -> Result<NoteList> {
+    let sql = "SELECT key, value FROM journal_meta WHERE key >= ?1 AND key < ?1 || char(127)";
+    let mut statement = connection.prepare_cached(sql)?;
+    let rows = statement.query_map([prefix], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    Ok(rows.collect::<rusqlite::Result<_>>()?)
+}
+
+/// Changes the notes, in the caller's transaction.
+pub(crate) fn change_notes(connection: &Connection, change: &NoteChange) -> Result<()> {
+    for key in &change.delete {
+        connection.execute("DELETE FROM journal_meta WHERE key = ?1", [key])?;
+    }
+    for (key, value) in &change.put {
+        let sql = "INSERT OR REPLACE INTO journal_meta (key, value) VALUES (?1, ?2)";
+        connection.execute(sql, [key, value])?;
+    }
+    Ok(())
 }
 
 /// An entry of `journal_meta`.

@@ -584,6 +584,19 @@ impl Journal for SqliteJournal {
         reply.send(Ok(ids.iter().map(state).collect()));
     }
 
+    fn has_notes(&self) -> bool {
+        self.location != Location::Memory
+    }
+
+    fn notes(
+        &self,
+        change: super::NoteChange,
+        prefix: &'static str,
+        reply: JournalReply<super::NoteList>,
+    ) {
+        self.submit(reply, move |writer, reply| writer.notes(change, prefix, reply));
+    }
+
     fn is_alone(&self) -> bool {
         self.location == Location::Memory || self.instances.is_alone()
     }

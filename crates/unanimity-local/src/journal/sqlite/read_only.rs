@@ -29,6 +29,7 @@ use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
+use crate::journal::{NoteChange, NoteList};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::workflow::census::CensusQuery;
@@ -268,6 +269,11 @@ impl Journal for ReadOnlyJournal {
 
     fn services(&self, _: Option<String>, reply: JournalReply<Vec<crate::journal::ServiceEntry>>) {
         reply.send(Ok(super::services_of(&self.instances)));
+    }
+
+    fn notes(&self, change: NoteChange, prefix: &'static str, reply: JournalReply<NoteList>) {
+        let read = || self.answer(|tables| log::notes(tables, prefix));
+        reply.send(if change.is_empty() { read() } else { Err(self.read_only()) });
     }
 
     fn is_alone(&self) -> bool {

@@ -22,7 +22,9 @@ use crate::db::instance::Liveness;
 use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
 use crate::journal::sleep::records_to_resume;
-use crate::journal::{Append, JournalError, JournalReply, OpenCoordination, Removable};
+use crate::journal::{
+    Append, JournalError, JournalReply, NoteChange, NoteList, OpenCoordination, Removable,
+};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -114,6 +116,22 @@ impl Writer {
             reply.send(done.map_err(|error| error.at(&path)));
         };
         self.tables.submit(Task::Change(Box::new(set)), &self.queue);
+    }
+
+    pub(crate) fn notes(
+        &mut self,
+        change: NoteChange,
+        prefix: &'static str,
+        reply: JournalReply<NoteList>,
+    ) {
+        if change.is_empty() {
+            return self.query(reply, move |connection| log::notes(connection, prefix));
+        }
+        let path = self.path.clone();
+        let write = move |tables: &mut Tables| {
+            reply.send(tables.change_notes(&change, prefix).map_err(|error| error.at(&path)));
+        };
+        self.tables.submit(Task::Change(Box::new(write)), &self.queue);
     }
 
     pub(crate) fn shrink(&mut self, reply: JournalReply<u64>) {

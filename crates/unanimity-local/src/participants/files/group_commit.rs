@@ -70,6 +70,7 @@ pub(super) enum Request {
     Abort { id: CoordinationId, reply: Reply<Acknowledgement> },
     Step { call: ExecuteCall, reply: Reply<StepAnswer> },
     List { reply: StoreReply<Vec<CoordinationId>> },
+    FindMarker { id: CoordinationId, reply: StoreReply<bool> },
     Forget { ids: Vec<CoordinationId> },
     Purge { reply: StoreReply<()> },
 }
@@ -329,6 +330,13 @@ impl GroupCommitter {
                 defer_response(answers, reply, answer);
             }
             Request::List { reply } => defer_response(answers, reply, self.list(log)),
+            Request::FindMarker { id, reply } => {
+                let found = self.state(log, &id).map(|state| {
+                    matches!(state, TransactionState::Decided(_) | TransactionState::Committed)
+                });
+                let explain = |error: io::Error| ParticipantError::new(error.to_string());
+                defer_response(answers, reply, found.map_err(explain));
+            }
             Request::Purge { reply } => {
                 self.finish(guard, log, std::mem::take(batch), answers);
                 let purged = guard.check().and_then(|()| log.purge()).and_then(|()| guard.check());
@@ -554,6 +562,7 @@ impl Request {
             Self::Step { reply, .. } => reply.send(barrier::away(message)),
             Self::List { reply } => reply.send(Err(ParticipantError::new(message))),
             Self::Purge { reply } => reply.send(Err(ParticipantError::new(message))),
+            Self::FindMarker { reply, .. } => reply.send(Err(ParticipantError::new(message))),
             Self::Forget { .. } => {}
         }
     }

@@ -48,6 +48,7 @@ use self::log::Log;
 use self::staging::StagingArea;
 use self::step_rows::Barrier;
 use super::key_value;
+use super::markers::{Marker, Markers};
 use super::worker::Workers;
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, NOT_OPEN, Participant,
@@ -175,6 +176,17 @@ pub fn prepared_under(root: &Path, cluster: &str, store: &str) -> io::Result<[Ve
     Ok([own, others])
 }
 
+/// Every process holds all markers in memory, so the store does not keep them.
+impl Markers for FileStore {
+    fn find(&self, id: CoordinationId, reply: StoreReply<Vec<Marker>>) {
+        let marker = Marker::new(id.clone(), Timestamp(0));
+        let reply = reply.after(|is_there: bool, reply| {
+            reply.send(Ok(is_there.then_some(marker).into_iter().collect()));
+        });
+        self.submit(Request::FindMarker { id, reply });
+    }
+}
+
 impl Participant for FileStore {
     fn abilities(&self) -> Abilities {
         Abilities { lists_prepared: true, single_writer: false }
@@ -236,6 +248,10 @@ impl Participant for FileStore {
 
     fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         self.submit(Request::List { reply });
+    }
+
+    fn markers(&self) -> Option<&dyn Markers> {
+        Some(self)
     }
 
     fn forget(&self, ids: Vec<CoordinationId>) {

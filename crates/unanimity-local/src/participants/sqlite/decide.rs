@@ -12,7 +12,7 @@ use super::fence;
 use super::statement::{Statement, WorkError};
 use super::writer::{FORGET_MAX, Writer, is_busy, is_violation};
 use crate::base::failpoint;
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::participants::last_resource::{
     ABORTS_KEPT, DecideAnswer, DecideCall, decode_read_only, encode_read_only,
@@ -63,7 +63,11 @@ impl Writer {
         }
         let apply = |()| self.apply(id, statements, Some(&call.work)).map_err(WorkError::Refused);
         match fence::check_and_remember(&self.connection, &call.work.fences).and_then(apply) {
-            Ok(()) => self.write_row(id, Decision::Commit, &call.read_only)?,
+            Ok(()) => self.write_row(
+                id,
+                Decision::Commit,
+                &encode_read_only(&call.read_only, call.work.attempt),
+            )?,
             Err(WorkError::Refused(reason)) => return Ok(DecideAnswer::Refused { reason }),
             Err(WorkError::Sqlite(error)) => return Err(error),
         }
@@ -85,7 +89,7 @@ impl Writer {
     /// the request must wait.
     pub(super) fn forbid(&mut self, id: &CoordinationId) -> Option<DecisionStatus> {
         failpoint::hit("store_forbid", self.owner.store.as_str());
-        match self.write_row(id, Decision::Abort, &[]) {
+        match self.write_row(id, Decision::Abort, &encode_read_only(&[], None)) {
             Ok(()) => {
                 failpoint::hit("store_forbidden", self.owner.store.as_str());
                 Some(self.row(id))
@@ -148,13 +152,13 @@ impl Writer {
         &self,
         id: &CoordinationId,
         decision: Decision,
-        read_only: &[StoreName],
+        read_only: &str,
     ) -> rusqlite::Result<()> {
         let text = "INSERT INTO unanimity_decisions
             (cluster_id, store_name, coordination_id, decision, read_only, decided_at)
             VALUES (?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))
             ON CONFLICT DO NOTHING";
         let [cluster, store, id] = self.key(id);
-        self.execute(text, (cluster, store, id, decision.as_str(), encode_read_only(read_only)))
+        self.execute(text, (cluster, store, id, decision.as_str(), read_only))
     }
 }

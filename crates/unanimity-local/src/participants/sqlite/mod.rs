@@ -15,6 +15,7 @@ mod fair_share;
 mod fence;
 mod foreign_keys;
 mod lock;
+mod markers;
 mod outbox;
 mod queue;
 mod schema;
@@ -321,12 +322,14 @@ impl Participant for SqliteStore {
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        self.submit(call.timeout, Job::Deliver { id: call.id, decision: Decision::Commit, reply });
+        let DeliveryCall { id, timeout, attempt, .. } = call;
+        self.submit(timeout, Job::Deliver { id, decision: Decision::Commit, attempt, reply });
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
         self.interrupt(&call.id);
-        self.submit(call.timeout, Job::Deliver { id: call.id, decision: Decision::Abort, reply });
+        let DeliveryCall { id, timeout, attempt, .. } = call;
+        self.submit(timeout, Job::Deliver { id, decision: Decision::Abort, attempt, reply });
     }
 
     fn last_resource(&self) -> Option<&dyn LastResource> {
@@ -341,6 +344,10 @@ impl Participant for SqliteStore {
         if let Some(Request::List(reply)) = self.send(Request::List(reply)) {
             reply.send(Err(ParticipantError::new(NOT_OPEN)));
         }
+    }
+
+    fn markers(&self) -> Option<&dyn super::markers::Markers> {
+        Some(self)
     }
 
     fn forget(&self, ids: Vec<CoordinationId>) {

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use rusqlite::InterruptHandle;
 
+use super::markers::{Deletion, Selection};
 use super::statement::Statement;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
@@ -15,6 +16,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::step::StepAnswer;
 use crate::participants::last_resource::{DecideAnswer, DecideCall};
+use crate::participants::markers::{Attempt, Marker};
 use crate::participants::{EndedCoordination, ExecuteCall, ParticipantError, PrepareCall};
 use crate::participants::{StoreReply, barrier};
 use crate::protocol::DecisionStatus;
@@ -25,20 +27,51 @@ pub(super) enum Request {
     Job(QueuedJob),
     ReadRow { id: CoordinationId, reply: Reply<DecisionStatus> },
     List(StoreReply<Vec<CoordinationId>>),
+    ReadMarkers(Selection, StoreReply<Vec<Marker>>),
     Forget(Vec<CoordinationId>),
     Stop,
 }
 
 /// A request that may have to wait for the writer lock.
 pub(super) enum Job {
-    Prepare { call: PrepareCall, reply: Reply<Vote> },
-    Execute { call: ExecuteCall, reply: Reply<StepAnswer> },
-    Decide { call: Box<DecideCall>, reply: Reply<DecideAnswer> },
-    Forbid { id: CoordinationId, reply: Reply<DecisionStatus> },
-    Deliver { id: CoordinationId, decision: Decision, reply: Reply<Acknowledgement> },
-    Clear { ended: Vec<EndedCoordination>, reply: StoreReply<()> },
-    RaiseFloor { floor: TokenFloor, reply: StoreReply<()> },
-    LowerTokens { floor: TokenFloor, reply: StoreReply<()> },
+    Prepare {
+        call: PrepareCall,
+        reply: Reply<Vote>,
+    },
+    Execute {
+        call: ExecuteCall,
+        reply: Reply<StepAnswer>,
+    },
+    Decide {
+        call: Box<DecideCall>,
+        reply: Reply<DecideAnswer>,
+    },
+    Forbid {
+        id: CoordinationId,
+        reply: Reply<DecisionStatus>,
+    },
+    Deliver {
+        id: CoordinationId,
+        decision: Decision,
+        attempt: Option<Attempt>,
+        reply: Reply<Acknowledgement>,
+    },
+    DeleteMarkers {
+        which: Deletion,
+        reply: StoreReply<bool>,
+    },
+    Clear {
+        ended: Vec<EndedCoordination>,
+        reply: StoreReply<()>,
+    },
+    RaiseFloor {
+        floor: TokenFloor,
+        reply: StoreReply<()>,
+    },
+    LowerTokens {
+        floor: TokenFloor,
+        reply: StoreReply<()>,
+    },
 }
 
 impl Job {
@@ -78,6 +111,7 @@ impl QueuedJob {
             | Job::LowerTokens { reply, .. } => {
                 reply.send(Err(ParticipantError::new(why)));
             }
+            Job::DeleteMarkers { reply, .. } => reply.send(Err(ParticipantError::new(why))),
             Job::Execute { reply, .. } => reply.send(barrier::conflicted(why)),
             Job::Deliver { reply, .. } => reply.send(Acknowledgement::Unknown { message: why }),
         }

@@ -9,7 +9,7 @@
 use rusqlite::{Connection, OptionalExtension, Params};
 
 use super::writer::Writer;
-use super::{decide, foreign_keys};
+use super::{decide, foreign_keys, markers};
 use crate::base::clock::now;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::time::Timestamp;
@@ -112,6 +112,7 @@ pub(super) fn create(connection: &Connection, wanted: Option<bool>) -> rusqlite:
     connection.execute_batch(CREATE)?;
     connection.execute_batch(CREATE_BARRIER)?;
     connection.execute_batch(decide::CREATE)?;
+    connection.execute_batch(markers::CREATE_INDEXES)?;
     connection.execute_batch(foreign_keys::CREATE)?;
     // Another process may have written the setting first.
     let is_enforced = wanted.or(foreign_keys::read_setting(connection)?).unwrap_or(default);
@@ -151,10 +152,10 @@ pub(super) fn any_staged(connection: &Connection) -> rusqlite::Result<Option<Sta
 // The parameters of these statements are the journal, the store and the transaction.
 pub(super) const UNSTAGE: &str = "DELETE FROM unanimity_staged
     WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
-/// Writes the marker inside the transaction that it marks.
+/// Writes the marker inside the transaction that it marks. The fourth parameter is its attempt.
 pub(super) const MARK_APPLIED: &str = "INSERT OR REPLACE INTO unanimity_applied
     (cluster_id, store_name, transaction_id, applied_at)
-    VALUES (?, ?, ?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now'))";
+    VALUES (?, ?, ?, coalesce(?, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')))";
 const DELETE_MARKER: &str = "DELETE FROM unanimity_applied
     WHERE cluster_id = ? AND store_name = ? AND transaction_id = ?";
 const DELETE_COMMIT: &str = "DELETE FROM unanimity_decisions

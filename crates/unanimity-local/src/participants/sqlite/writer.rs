@@ -32,6 +32,8 @@ use crate::base::reply::{Lost, Reply};
 use crate::db::sqlite as database;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
+use crate::model::time::Timestamp;
+use crate::participants::markers::Attempt;
 use crate::participants::{ParticipantError, PrepareCall, committed_before_abort};
 
 /// How often to retry the writer lock while another store holds it.
@@ -184,6 +186,7 @@ impl Writer {
             Request::Job(queued) => self.accept(queued),
             Request::ReadRow { id, reply } => reply.send(self.row(&id)),
             Request::List(reply) => reply.send(self.list()),
+            Request::ReadMarkers(which, reply) => reply.send(self.read_markers(&which)),
             Request::Forget(ids) => self.forgotten.extend(ids),
             Request::Stop => return false,
         }
@@ -213,13 +216,13 @@ impl Writer {
             Job::Prepare { call, reply } if is_held(call.id()) || is_queued(call.id()) => {
                 reply.send(call.already_prepared());
             }
-            Job::Deliver { id, decision, reply } if is_held(&id) => match decision {
-                Decision::Commit => reply.send(self.commit_held(&id)),
+            Job::Deliver { id, decision, attempt, reply } if is_held(&id) => match decision {
+                Decision::Commit => reply.send(self.commit_held(&id, attempt)),
                 Decision::Abort => reply.send(self.abort_held(&id)),
             },
-            Job::Deliver { id, decision, reply } => {
+            Job::Deliver { id, decision, attempt, reply } => {
                 let Some(reply) = answer(reply, self.unless_staged(&id, decision)) else { return };
-                let job = Job::Deliver { id, decision, reply };
+                let job = Job::Deliver { id, decision, attempt, reply };
                 self.waiting.push_front(QueuedJob { job, ..queued });
             }
             Job::Forbid { .. } => self.waiting.push_front(queued),
@@ -350,6 +353,10 @@ impl Writer {
                 let reply = answer(reply, self.clear(&ended))?;
                 Job::Clear { ended, reply }
             }
+            Job::DeleteMarkers { which, reply } => {
+                let reply = answer(reply, self.delete_kept(&which))?;
+                Job::DeleteMarkers { which, reply }
+            }
             Job::Decide { call, reply } => {
                 let reply = answer(reply, self.decide(&call, &statements))?;
                 Job::Decide { call, reply }
@@ -358,13 +365,13 @@ impl Writer {
                 let reply = answer(reply, self.forbid(&id))?;
                 Job::Forbid { id, reply }
             }
-            Job::Deliver { id, decision, reply } => {
+            Job::Deliver { id, decision, attempt, reply } => {
                 let acknowledgement =
                     self.unless_staged(&id, decision).or_else(|| match decision {
-                        Decision::Commit => self.commit_staged(&id),
+                        Decision::Commit => self.commit_staged(&id, attempt),
                         Decision::Abort => self.abort_staged(&id),
                     });
-                Job::Deliver { id, decision, reply: answer(reply, acknowledgement)? }
+                Job::Deliver { id, decision, attempt, reply: answer(reply, acknowledgement)? }
             }
         };
         Some(QueuedJob { job, deadline, statements })
@@ -678,9 +685,13 @@ impl Writer {
 
     /// Commits a transaction that a dead process had prepared. Returns `None` if the request must
     /// wait.
-    pub(super) fn commit_staged(&mut self, id: &CoordinationId) -> Option<Acknowledgement> {
+    pub(super) fn commit_staged(
+        &mut self,
+        id: &CoordinationId,
+        attempt: Option<Attempt>,
+    ) -> Option<Acknowledgement> {
         match self.reapply(id) {
-            Ok(()) => Some(self.commit_held(id)),
+            Ok(()) => Some(self.commit_held(id, attempt)),
             Err(ReapplyError::Final(what)) => {
                 let message = format!(
                     "the prepared transaction '{id}' cannot be applied again: {what}; another \
@@ -707,14 +718,22 @@ impl Writer {
     }
 
     /// Commits the data, the marker and the deletion of the staged row in one SQLite transaction.
-    pub(super) fn commit_held(&mut self, id: &CoordinationId) -> Acknowledgement {
+    pub(super) fn commit_held(
+        &mut self,
+        id: &CoordinationId,
+        attempt: Option<Attempt>,
+    ) -> Acknowledgement {
         if let Err(message) = self.check_file() {
             return Acknowledgement::Unknown { message };
         }
         failpoint::hit("store_commit", self.owner.store.as_str());
         let count = self.forgotten.len().min(FORGET_MAX);
         let commit = || {
-            self.execute(schema::MARK_APPLIED, self.key(id))?;
+            let ([cluster, store, name], at) = (self.key(id), attempt.map(Attempt::time));
+            self.execute(
+                schema::MARK_APPLIED,
+                (cluster, store, name, at.map(Timestamp::to_rfc3339)),
+            )?;
             self.execute(schema::UNSTAGE, self.key(id))?;
             self.delete_markers(count)?;
             self.connection.execute_batch("COMMIT")

@@ -14,9 +14,13 @@ use std::fmt::Write as _;
 use mysql_async::Conn;
 
 use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
+use crate::participants::markers::{Attempt, Expiry, Marker};
+use crate::participants::sql::{DeliveryDialect, MarkerDialect};
 
 use super::text::{self, Failure, column, literal};
 use super::xid::Xid;
+use super::{MySql, Scope, Store};
 
 /// Keys are compared bytewise.
 pub(crate) const CREATE: &str = "\
@@ -114,4 +118,52 @@ pub(crate) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<
 pub(crate) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let old = "fenced AND prepared_at < NOW() - INTERVAL 1 DAY";
     text::delete_found(conn, "unanimity_prepared", &["xid"], old, PURGED_MAX).await
+}
+
+/// The table has no column for an attempt, so the markers last only until their coordinations have
+/// finished.
+impl MarkerDialect<Self> for MySql {
+    fn keeps_markers(&self) -> bool {
+        false
+    }
+
+    async fn find_markers(
+        store: &Store,
+        scope: &Scope,
+        id: &CoordinationId,
+    ) -> Result<Vec<Marker>, String> {
+        let [cluster, name] = [scope.cluster.as_str(), id.as_str()].map(literal);
+        let row = format!(
+            "SELECT 1 FROM unanimity_decisions WHERE cluster_id = {cluster} \
+             AND coordination_id = {name} AND decision = 'COMMIT'"
+        );
+        let mut lease = super::writer(&store.pool).await?;
+        let has_row = text::value(&mut lease.session().conn, &row).await?.is_some();
+        lease.mark_clean();
+        drop(lease);
+        let is_there = has_row || Self::has_committed(store, scope, id).await?;
+        Ok(is_there.then(|| Marker::new(id.clone(), Timestamp(0))).into_iter().collect())
+    }
+
+    async fn list_markers(
+        _: &Store,
+        _: &Scope,
+        _: Timestamp,
+        _: usize,
+    ) -> Result<Vec<Marker>, String> {
+        Ok(Vec::new())
+    }
+
+    async fn remove_marker(
+        _: &Store,
+        _: &Scope,
+        _: &CoordinationId,
+        _: Attempt,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn expire_markers(_: &Store, _: &Scope, _: &Expiry) -> Result<bool, String> {
+        Ok(false)
+    }
 }

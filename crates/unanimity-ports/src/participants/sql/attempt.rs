@@ -168,7 +168,12 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
     let deadline = Instant::now() + work.timeout.min(TIMEOUT_MAX) * 19 / 20;
     let attempt =
         Attempt { store, scope, call: work, statements, deadline, is_sequential: false, guard };
-    let row = decision_row::insert::<D>(scope, work.id(), Decision::Commit, &call.read_only);
+    let row = decision_row::insert::<D>(
+        scope,
+        work.id(),
+        Decision::Commit,
+        (&call.read_only, work.attempt),
+    );
     failpoint::hit("store_decide", scope.store.as_str());
     match attempt.run(Some(&row)).await {
         Ok(_) => {

@@ -9,6 +9,7 @@ use crate::base::failpoint;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
 use crate::participants::last_resource::{RowCall, decode_read_only, encode_read_only};
+use crate::participants::markers::Attempt;
 use crate::protocol::DecisionStatus;
 
 use super::{Dialect, Scope, Store};
@@ -18,9 +19,9 @@ pub(super) fn insert<D: Dialect>(
     scope: &Scope<D::Names>,
     id: &CoordinationId,
     decision: Decision,
-    read_only: &[StoreName],
+    (read_only, attempt): (&[StoreName], Option<Attempt>),
 ) -> String {
-    let read_only = encode_read_only(read_only);
+    let read_only = encode_read_only(read_only, attempt);
     let [cluster, store, id, read_only] =
         [scope.cluster.as_str(), scope.store.as_str(), id.as_str(), &read_only].map(D::literal);
     let decision = decision.as_str();
@@ -50,7 +51,7 @@ pub(super) async fn forbid<D: Dialect>(store: &Store<D>, call: &RowCall) -> Deci
     let forbidden = async {
         let scope = store.attached()?;
         failpoint::hit("store_forbid", scope.store.as_str());
-        let insert = insert::<D>(&scope, &call.id, Decision::Abort, &[]);
+        let insert = insert::<D>(&scope, &call.id, Decision::Abort, (&[], None));
         let text = D::insert_once(&insert, &select::<D>(&scope, &call.id));
         let row = D::last_row(store, &text).await?;
         failpoint::hit("store_forbidden", scope.store.as_str());

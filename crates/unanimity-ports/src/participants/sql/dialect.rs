@@ -15,6 +15,7 @@ use crate::protocol::token_floor::TokenFloor;
 
 use super::generated_ids;
 use super::habits;
+use super::markers::MarkerDialect;
 use super::pool::Connector;
 use super::statement::Statement;
 use super::step::{StepAttempt, StepError};
@@ -22,7 +23,7 @@ use super::{Attempt, AttemptError, Lease, Scope, Store};
 
 /// An SQL dialect, together with the state that one store keeps for its server.
 pub trait Dialect:
-    DeliveryDialect<Self> + StepDialect<Self> + Sized + Send + Sync + 'static
+    DeliveryDialect<Self> + MarkerDialect<Self> + StepDialect<Self> + Sized + Send + Sync + 'static
 {
     type Connector: Connector;
     /// Generates the names of transactions on the server.

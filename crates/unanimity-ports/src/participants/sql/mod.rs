@@ -17,6 +17,7 @@ pub mod generated_ids;
 pub mod habits;
 mod in_flight;
 mod marker_gc;
+mod markers;
 pub mod placeholders;
 pub mod pool;
 pub mod reader;
@@ -53,10 +54,12 @@ pub use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::fetch::Query;
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
+pub use self::markers::MarkerDialect;
 use self::pool::{Connector, Purpose};
 use self::snapshot::SqlSnapshot;
 
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};
+use super::markers::Markers;
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, NOT_ATTACHED, Participant,
@@ -387,6 +390,10 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn last_resource(&self) -> Option<&dyn LastResource> {
+        Some(self)
+    }
+
+    fn markers(&self) -> Option<&dyn Markers> {
         Some(self)
     }
 

@@ -383,7 +383,7 @@ impl Undriven {
         self.writes_of(id).begins.push(at);
     }
 
-    fn add_adoption(&mut self, id: CoordinationId) {
+    pub(crate) fn add_adoption(&mut self, id: CoordinationId) {
         self.writes_of(id).has_adoption = true;
     }
 

@@ -17,6 +17,7 @@ use super::options::PostgresJournalOptions;
 use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
+use super::writing::rewind;
 use crate::base::clock;
 use crate::db::postgres::describe;
 use crate::db::postgres::migration::{
@@ -24,7 +25,7 @@ use crate::db::postgres::migration::{
     create_run_tables, migrate_journal,
 };
 use crate::db::private;
-use crate::journal::{BackupSummary, JournalError};
+use crate::journal::{BackupSummary, JournalError, NoteChange};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::request::TIMEOUT_MAX;
 use crate::protocol::restore::restored_position;
@@ -43,7 +44,7 @@ const EVENT_TABLES: [&str; 3] =
     ["coordination_events", "coordination_event_snapshots", "coordination_projections"];
 /// Exceeds the number of fencing tokens that can have been issued since the backup. Stores reject
 /// tokens lower than one they have seen. Each failover skips 2^40 tokens.
-const TOKENS_GAP: i64 = 16 << 40;
+pub(crate) const TOKENS_GAP: i64 = 16 << 40;
 const COLUMNS: &str = "SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) \
      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
 
@@ -244,6 +245,7 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     connection.batch_execute(&mark_restored_sql()).await?;
     let notes = "DELETE FROM journal_meta WHERE starts_with(key, $1)";
     connection.query(notes, &[&crate::protocol::retention_schedule::KEY_PREFIX]).await?;
+    rewind::change_notes(connection, &NoteChange::restored(clock::now())).await?;
     let summary = summary(connection).await?;
     connection.commit().await?;
     Ok(summary)

@@ -367,6 +367,27 @@ impl Journal for PostgresJournal {
         self.inner.leaves_out_results.store(is_allowed, Ordering::Relaxed);
     }
 
+    fn has_notes(&self) -> bool {
+        true
+    }
+
+    fn notes(
+        &self,
+        change: super::NoteChange,
+        prefix: &'static str,
+        reply: JournalReply<super::NoteList>,
+    ) {
+        self.inner.queue.submit(Request::Notes(change, prefix, reply));
+    }
+
+    fn resume(&self, again: Vec<Append>, reply: JournalReply<()>) {
+        self.inner.queue.submit(Request::Resume(again, reply));
+    }
+
+    fn advance_counters(&self, reply: JournalReply<()>) {
+        self.query(reply, async |it, inner| writing::rewind::advance_counters(it, inner).await);
+    }
+
     /// Always false, because a process on any machine may open the journal at any time.
     fn is_alone(&self) -> bool {
         false

@@ -57,7 +57,8 @@ const IS_NEEDED: &str = "EXISTS (SELECT 1 FROM coordination_transactions run \
          < substring(run.steps_summary::text FROM '\"first_call\":([0-9]+)')::numeric) \
          IS NOT TRUE)";
 
-/// `{kinds}` is replaced by [`Removable::condition`], and `{is_needed}` by [`IS_NEEDED`].
+/// `{kinds}` is replaced by [`Removable::condition`], and `{is_needed}` by [`IS_NEEDED`]. The
+/// row `removed` keeps a process from taking the removal of its last commit for a loss.
 const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_transactions ended \
          WHERE created_at < $1 AND completed_at < $1 AND NOT {is_needed} AND {kinds} \
          ORDER BY created_at LIMIT $2 \
@@ -65,7 +66,11 @@ const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_tran
      operations AS (DELETE FROM coordination_operations o USING old \
          WHERE o.coordination_id = old.coordination_id), \
      {runs}removed AS (DELETE FROM coordination_transactions t USING old \
-         WHERE t.coordination_id = old.coordination_id RETURNING 1) \
+         WHERE t.coordination_id = old.coordination_id RETURNING t.created_at), \
+     noted AS (INSERT INTO journal_meta AS m SELECT 'removed', \
+         (extract(epoch FROM max(created_at)) * 1000000)::bigint::text FROM removed \
+         HAVING count(*) > 0 ON CONFLICT (key) \
+         DO UPDATE SET value = greatest(m.value::bigint, excluded.value::bigint)::text) \
      SELECT count(*) FROM removed";
 
 /// Excludes queues and schedules.
@@ -84,6 +89,9 @@ const SERVER_FACTS: &str = "SELECT * FROM (VALUES \
      ('fsync', current_setting('fsync')), \
      ('full_page_writes', current_setting('full_page_writes')), \
      ('is_standby', pg_is_in_recovery()::text), \
+     ('standbys', (SELECT count(*) FROM pg_stat_replication)::text), \
+     ('synchronous_standby_names', current_setting('synchronous_standby_names')), \
+     ('synchronous_commit', current_setting('synchronous_commit')), \
      ('clock', extract(epoch FROM clock_timestamp())::text)) AS facts (name, value)";
 
 const COUNT_ENDED: &str = "SELECT count(*) FROM coordination_transactions ended \
@@ -133,7 +141,7 @@ impl Reader<'_> {
                 let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
                 reply.send(with_retries(self.inner, &self.pool, read).await);
             }
-            // Only a journal without a writer sends these two here.
+            // Only a journal without a writer sends these three here.
             Request::Find(lookup) => lookup.serve_alone(self.inner, &self.pool).await,
             Request::Services(_, reply) => {
                 let read = async |it: &Connection, inner: &Inner| {
@@ -141,8 +149,15 @@ impl Reader<'_> {
                 };
                 reply.send(with_retries(self.inner, &self.by_key, read).await);
             }
+            Request::Notes(change, prefix, reply) => {
+                let read = async |it: &Connection, _: &Inner| {
+                    super::writing::rewind::notes(it, &change, prefix).await
+                };
+                reply.send(with_retries(self.inner, &self.by_key, read).await);
+            }
             // The writer handles these.
             request @ (Request::Adopt(..)
+            | Request::Resume(..)
             | Request::AdoptWoken(..)
             | Request::IsUnused(..)
             | Request::Probe(_)) => request.fail(JournalError::Closed),

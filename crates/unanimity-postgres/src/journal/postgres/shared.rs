@@ -242,5 +242,6 @@ impl Inner {
     pub(crate) fn set_reconnected(&self) {
         *lock(&self.reconnected_at) = Some(Instant::now());
         self.queue.listener.notifications_lost();
+        self.queue.listener.reconnected();
     }
 }

@@ -123,6 +123,12 @@ impl Gids {
             .find(|id| self.hash(id) == gid)
     }
 
+    /// The prefixes of this store's gids that its database can certainly represent.
+    pub(super) fn prefixes(&self) -> impl Iterator<Item = &str> {
+        let all = [&self.plain, &self.encoded, &self.hashed].into_iter();
+        all.map(String::as_str).filter(|it| self.encodes_all || it.is_ascii())
+    }
+
     /// Whether a gid belongs to this store.
     pub(super) fn has(&self, gid: &str) -> bool {
         [&self.plain, &self.encoded, &self.hashed].into_iter().any(|it| gid.starts_with(it))

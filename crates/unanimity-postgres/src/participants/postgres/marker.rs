@@ -10,6 +10,8 @@
 //!
 //! Transactions that 0.1.0 decided are finished by the transaction number stored with the decision.
 
+pub(super) mod kept;
+
 use std::sync::atomic::Ordering;
 use tokio_postgres::Error;
 
@@ -21,11 +23,13 @@ use super::statement::literal;
 use super::step;
 use super::values::text_array;
 use super::{Scope, Store, fencing};
+use crate::base::clock::now;
 use crate::db::postgres::{
     describe, describe_hidden_table, describe_inherited_path, hidden_tables_sql, rows_of,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
+use crate::participants::markers::Attempt;
 use crate::participants::sql::pool::Purpose;
 use crate::participants::sql::{created_at, creation_note};
 
@@ -145,9 +149,17 @@ fn not_created(error: &Error) -> String {
 }
 
 /// Returns SQL that writes the marker.
-pub(super) fn insert(gid: &str, id: &str) -> String {
-    let (gid, id) = (literal(gid), literal(id));
-    format!("INSERT INTO unanimity_prepared (gid, coordination_id) VALUES ({gid}, {id})")
+pub(super) fn insert(values: &[String; 3]) -> String {
+    let [gid, id, at] = values.each_ref().map(|it| literal(it));
+    format!(
+        "INSERT INTO unanimity_prepared (gid, coordination_id, prepared_at) \
+         VALUES ({gid}, {id}, {at})"
+    )
+}
+
+/// Returns a marker's time: its attempt, or else a time that cannot be mistaken for one.
+pub(super) fn time_of(attempt: Option<Attempt>) -> String {
+    attempt.map_or_else(|| Timestamp(now().as_millis() * 1_000), Attempt::time).to_rfc3339()
 }
 
 /// Returns SQL that records the id of a hashed gid.
@@ -212,6 +224,10 @@ pub(super) async fn forget(
         };
         if store.dialect.has_decisions.load(Ordering::Relaxed) {
             rows.extend(["DELETE FROM unanimity_decisions WHERE ", &own, condition, ";"]);
+        }
+        if have_ended {
+            // The journal removes them next, and a marker that came back would look like a loss.
+            rows.push_str("SET LOCAL synchronous_commit TO DEFAULT;");
         }
         let gids: Vec<Gid> = ids.iter().map(|id| scope.names.gid(id)).collect();
         match delete(client, &gids, |_| true, &rows).await {

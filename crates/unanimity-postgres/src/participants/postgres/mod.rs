@@ -88,7 +88,7 @@ pub fn changes() -> Vec<Change> {
         is_applied: format!("to_regclass('{table}') IS NOT NULL"),
         sql: sql.to_owned(),
     };
-    tables.into_iter().map(change).collect()
+    tables.into_iter().map(change).chain(marker::kept::changes()).collect()
 }
 
 /// A PostgreSQL database that takes part in coordinations.
@@ -131,6 +131,7 @@ impl PostgresStore {
             places,
             number: STORES.fetch_add(1, Ordering::Relaxed),
             has_decisions: AtomicBool::new(false),
+            indexes: marker::kept::Indexes::default(),
         };
         Ok(Self { store: Store::new(dialect, pool, handle) })
     }
@@ -194,6 +195,7 @@ pub struct Postgres {
     number: usize,
     /// Whether the decision table exists.
     has_decisions: AtomicBool,
+    indexes: marker::kept::Indexes,
 }
 
 impl Dialect for Postgres {
@@ -260,6 +262,7 @@ impl Dialect for Postgres {
                 format!("cannot set up the table unanimity_outbox: {}", describe(&error))
             })?;
         }
+        marker::kept::set_up(store, client).await?;
         let is_wide = "SELECT current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII')";
         let encodes_all =
             marker::is_true(client, is_wide).await.map_err(|error| describe(&error))?;

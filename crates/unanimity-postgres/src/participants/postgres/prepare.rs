@@ -40,7 +40,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
     // This runs in a separate transaction, because it must be committed before anything is prepared
     // under the gid.
     let remember = Gid::is_hashed(&gid.text).then(|| marker::remember_gid(&gid));
-    let closing = Closing::prepare(&gid);
+    let closing = Closing::prepare(&gid, marker::time_of(attempt.call.attempt));
     let answers = match transaction.run(lease, remember.as_deref(), Some(&closing)).await {
         Ok(answers) => answers,
         // An earlier attempt at the same prepare may be the cause, for example through its fencing

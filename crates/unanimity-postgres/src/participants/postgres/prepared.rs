@@ -15,8 +15,8 @@ pub(super) const SET_TIMEOUTS: &str = "SELECT set_config('lock_timeout', $1, tru
     set_config('statement_timeout', $2, true), \
     set_config('idle_in_transaction_session_timeout', $3, true)";
 /// Writes the marker of a prepared transaction.
-pub(super) const INSERT_MARKER: &str =
-    "INSERT INTO unanimity_prepared (gid, coordination_id) VALUES ($1, $2)";
+pub(super) const INSERT_MARKER: &str = "INSERT INTO unanimity_prepared \
+    (gid, coordination_id, prepared_at) VALUES ($1, $2, $3::text::timestamptz)";
 /// Checks deferred constraints while the settings made by the user's statements still apply.
 pub(super) const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 pub(super) const RESET_USER: &str = "SET SESSION AUTHORIZATION DEFAULT";

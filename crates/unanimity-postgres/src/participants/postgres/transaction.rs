@@ -73,8 +73,8 @@ pub(super) struct Transaction<'a> {
 
 /// The closing batch: the internal statements that end a transaction, in order.
 pub(super) struct Closing {
-    /// The gid and id of the marker to write before the statements.
-    marker: Option<[String; 2]>,
+    /// The gid, id and time of the marker to write before the statements.
+    marker: Option<[String; 3]>,
     texts: Vec<Cow<'static, str>>,
 }
 
@@ -84,14 +84,15 @@ impl Closing {
     }
 
     /// Writes the marker and prepares the transaction under a gid.
-    pub(super) fn prepare(gid: &Gid) -> Self {
+    pub(super) fn prepare(gid: &Gid, marker_time: String) -> Self {
         let prepare = format!("PREPARE TRANSACTION {}", literal(&gid.text));
-        Self { marker: Some([gid.text.clone(), gid.id.clone()]), ..Self::new([prepare.into()]) }
+        let marker = Some([gid.text.clone(), gid.id.clone(), marker_time]);
+        Self { marker, ..Self::new([prepare.into()]) }
     }
 
     /// Joins the statements into one string. The server skips the rest of it after an error.
     pub(super) fn text(&self) -> String {
-        let marker = self.marker.as_ref().map(|[gid, id]| marker::insert(gid, id));
+        let marker = self.marker.as_ref().map(marker::insert);
         let texts = marker.iter().map(String::as_str).chain(self.texts.iter().map(AsRef::as_ref));
         texts.collect::<Vec<_>>().join(";")
     }

@@ -16,7 +16,7 @@ use super::handshake::note_creation;
 use super::keys::text_of;
 use super::scope::{CREATED_KEY, Scope};
 use super::script::{Script, ScriptCall, ScriptResponse};
-use super::{Inner, deadline};
+use super::{Inner, deadline, markers};
 
 /// The number of markers that one command deletes.
 const FORGET_BATCH: usize = 500;
@@ -37,6 +37,8 @@ pub(super) async fn deliver(
     script_call.text(&call.id).text(scope.holder(&call.id));
     if script == Script::Abort {
         script_call.text(ABORT_MARKER_SECONDS);
+    } else {
+        script_call.text(call.attempt.map(|it| markers::score(it.time())).unwrap_or_default());
     }
     let by = deadline(call.timeout);
     let words = run_with_retry(inner, &script_call, by).await.map_err(CallError::message)?;

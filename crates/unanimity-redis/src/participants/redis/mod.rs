@@ -16,6 +16,7 @@ mod connection;
 mod delivery;
 mod handshake;
 mod keys;
+mod markers;
 mod operation;
 mod prepare;
 mod rights;
@@ -237,6 +238,10 @@ impl Participant for RedisStore {
                 ids.map_err(|reason| inner.error("list the prepared transactions in", &reason)),
             );
         });
+    }
+
+    fn markers(&self) -> Option<&dyn super::markers::Markers> {
+        Some(self)
     }
 
     fn forget(&self, ids: Vec<CoordinationId>) {

@@ -54,7 +54,7 @@ impl Scope {
         &self.keys[0]
     }
 
-    /// The sorted set of commit markers: ids, scored by commit time.
+    /// The sorted set of commit markers: ids, scored as `markers` describes.
     pub(super) fn committed(&self) -> &str {
         &self.keys[1]
     }

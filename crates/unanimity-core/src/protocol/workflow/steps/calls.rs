@@ -351,6 +351,7 @@ impl Workflow {
             compensation: None,
             crashes: 0,
             failures: recorded.attempts.failures,
+            is_redriven: recorded.attempts.is_redriven,
             generation: self.history.generation_number(),
             is_rated: self.history.tickets.stage_of(Holder::Call(call)) == Some(Stage::Granted),
             other_stores: Vec::new(),

@@ -34,6 +34,7 @@ pub(crate) const COMPENSATION_DELAYS: Delays =
 
 /// The attempts of one call.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Attempts {
     /// The number of attempts that the history knows of.
     pub count: u32,
@@ -47,6 +48,8 @@ pub struct Attempts {
     pub needs_code: bool,
     /// The reasons that operators gave for retries.
     pub redrives: Vec<String>,
+    /// Whether an operator has retried it.
+    pub is_redriven: bool,
     /// Whether a failed or interrupted attempt may have succeeded.
     pub(crate) is_in_doubt: bool,
     /// The failures that used up a retry.
@@ -168,6 +171,7 @@ impl Attempts {
                 redrives.extend(reason.clone());
                 let is_in_doubt = self.is_in_doubt;
                 *self = Self { count, errors, redrives, is_in_doubt, ..Self::default() };
+                self.is_redriven = true;
             }
             Entry::ChildStarted { .. } => {
                 (self.running, self.due) = (None, None);

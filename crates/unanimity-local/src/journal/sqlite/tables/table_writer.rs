@@ -19,12 +19,12 @@ use crate::base::failpoint;
 use crate::db::segments::SpareJob;
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
-use crate::journal::Removable;
 use crate::journal::sqlite::JournalOptions;
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::log;
 use crate::journal::sqlite::queue::{Queue, TableResult};
 use crate::journal::sqlite::transfer::origin;
+use crate::journal::{NoteChange, NoteList, Removable};
 use crate::model::time::Timestamp;
 
 /// The largest file that is vacuumed automatically. Rewriting this much takes a few seconds.
@@ -188,6 +188,18 @@ impl Tables {
         self.connection.execute_batch("PRAGMA temp_store=MEMORY")?;
         done?;
         log::OVERWRITTEN.set(&self.connection, "1")
+    }
+
+    /// Durably changes the notes, and reads those with this prefix.
+    pub(crate) fn change_notes(&mut self, change: &NoteChange, prefix: &str) -> Result<NoteList> {
+        self.attempt(|tables| {
+            let behavior = TransactionBehavior::Immediate;
+            let transaction = tables.connection.transaction_with_behavior(behavior)?;
+            log::change_notes(&transaction, change)?;
+            transaction.commit()?;
+            tables.sync()?;
+            log::notes(&tables.connection, prefix)
+        })
     }
 
     /// Rewrites the file without its free space. Returns the number of bytes freed.

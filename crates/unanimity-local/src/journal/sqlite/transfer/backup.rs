@@ -52,6 +52,7 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     transaction.execute(notes, [crate::protocol::retention_schedule::KEY_PREFIX])?;
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, restored_position(last, clock::now()))?;
+    log::change_notes(&transaction, &crate::journal::NoteChange::restored(clock::now()))?;
     let restore = clock::now().0;
     // A suspended run has only its row. The mark is always the first key.
     let mark = format!(

@@ -14,8 +14,8 @@ use crate::journal::postgres::reader::lookups::Lookup;
 use crate::journal::queue::{self, Listener, QueuedWork};
 use crate::journal::runs::RunQuery;
 use crate::journal::{
-    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, ServiceEntry,
-    StoredCoordination,
+    Append, HistoryFilter, JournalError, JournalReply, Meter, NoteChange, NoteList,
+    OpenCoordination, ServiceEntry, StoredCoordination,
 };
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
@@ -42,6 +42,9 @@ pub(crate) enum Request {
     IsUnused(CoordinationId, JournalReply<bool>),
     /// Polled by every service, which does not justify another connection.
     Services(Option<String>, JournalReply<Vec<ServiceEntry>>),
+    /// Polled likewise.
+    Notes(NoteChange, &'static str, JournalReply<NoteList>),
+    Resume(Vec<Append>, JournalReply<()>),
     /// Checks whether records can be written.
     Probe(JournalReply<()>),
     ReadRun(CoordinationId, RunQuery, JournalReply<Option<RunLog>>),
@@ -58,7 +61,9 @@ impl Request {
         match self {
             Self::ReadRun(id, query, _) => !query.with_history || is_unaffected(id),
             Self::Find(lookup) => lookup.ids.iter().all(is_unaffected),
-            Self::IsUnused(..) | Self::AdoptWoken(..) | Self::Services(..) => true,
+            Self::IsUnused(..) | Self::AdoptWoken(..) | Self::Services(..) | Self::Notes(..) => {
+                true
+            }
             _ => false,
         }
     }
@@ -76,7 +81,8 @@ impl queue::Request for Request {
             Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),
             Self::IsUnused(_, reply) => reply.send(Err(error)),
             Self::Services(_, reply) => reply.send(Err(error)),
-            Self::Probe(reply) => reply.send(Err(error)),
+            Self::Notes(.., reply) => reply.send(Err(error)),
+            Self::Probe(reply) | Self::Resume(_, reply) => reply.send(Err(error)),
         }
     }
 }

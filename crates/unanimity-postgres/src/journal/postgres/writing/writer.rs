@@ -17,6 +17,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::batch;
 use super::batch::{Statements, Written};
 use super::queue::{Request, Work};
+use super::rewind::{self, LastCommit};
 use super::tails::{self, RecentQueues};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
 use crate::base::failpoint;
@@ -44,6 +45,7 @@ const CONFLICT_BACKOFF: Delays =
     Backoff::doubling(Duration::from_millis(4), Duration::from_millis(100));
 /// For a session whose statements also write `consensus_log`, which an operator may have locked.
 const LIMIT_LOCK_WAITS: &str = "SET lock_timeout = '500ms'";
+const REWOUND: &str = "it has lost its latest records, and is being recovered";
 
 /// The retry state while the journal cannot write.
 struct Outage {
@@ -76,6 +78,9 @@ pub(crate) struct Writer<'a> {
     appended: Option<u64>,
     requests: Vec<Request>,
     backoff: Option<Outage>,
+    last_commit: LastCommit,
+    /// Whether the journal has lost that commit, and the engine has yet to drop what it drives.
+    is_rewound: bool,
 }
 
 impl<'a> Writer<'a> {
@@ -100,6 +105,8 @@ impl<'a> Writer<'a> {
             appended: None,
             requests: Vec::new(),
             backoff: None,
+            last_commit: LastCommit::default(),
+            is_rewound: false,
         }
     }
 
@@ -182,6 +189,10 @@ impl<'a> Writer<'a> {
         if batch.is_empty() {
             self.connect().await?.batch_execute(&test_write_sql(TEST_ROW)).await?;
             return Ok(Vec::new());
+        }
+        if self.is_rewound {
+            let awaited = batch.iter().filter(|pending| pending.is_awaited());
+            return Ok(awaited.map(|it| (it.append.token, self.rejection_of(it))).collect());
         }
         let all: Vec<&Pending> = batch.iter().collect();
         let mut committed = self.commit(&all).await;
@@ -308,6 +319,7 @@ impl<'a> Writer<'a> {
                         }
                         set_begin_result(batch, &mut answers, &id, &answer);
                     }
+                    self.last_commit.note(changes.iter().map(|it| (&it.stored, it.version)));
                     self.update_view(changes);
                     self.announce(batch, &answers);
                     self.remove_finished(batch);
@@ -369,6 +381,16 @@ impl<'a> Writer<'a> {
             let has_events = self.inner.has_events.load(Ordering::Relaxed);
             let statements = batch::prepare(&connection, false, has_events).await?;
             self.connection = Some((connection, statements));
+            self.last_commit.is_unchecked = true;
+        }
+        if let Some((connection, _)) = &self.connection
+            && self.last_commit.is_unchecked
+            && self.last_commit.is_lost(connection).await?
+        {
+            (self.view, self.queues, self.undriven) = Default::default();
+            self.is_rewound = true;
+            self.inner.queue.listener.rewound();
+            return Err(StorageError::Unavailable(REWOUND.to_owned()));
         }
         match &mut self.connection {
             Some((connection, statements)) => {
@@ -380,6 +402,44 @@ impl<'a> Writer<'a> {
             }
             None => Err(StorageError::Unavailable("not connected".to_owned())),
         }
+    }
+
+    /// The response to a record that may follow one which the journal has lost.
+    fn rejection_of(&self, pending: &Pending) -> Answer {
+        if !pending.append.is_request() {
+            return Answer::Deposed;
+        }
+        failure_of(pending, &JournalError::unavailable(self.inner.label(), REWOUND)).1
+    }
+
+    /// Implements [`crate::journal::Journal::resume`].
+    async fn resume(&mut self, again: Vec<Append>) -> Result<()> {
+        let inner = self.inner;
+        rewind::advance_counters(self.connect().await?, inner).await?;
+        self.is_rewound = false;
+        self.stale.extend(again.iter().map(|it| it.id.clone()));
+        let is_begin = |it: &Pending| matches!(it.append.record, Record::Begin { .. });
+        let (begins, mut decisions): (Vec<_>, Vec<_>) =
+            again.into_iter().map(Pending::new).partition(is_begin);
+        for begin in &begins {
+            let Append { id, at, .. } = &begin.append;
+            let epoch = match self.commit(&[begin]).await?.pop() {
+                Some(Answer::Recorded) => begin.append.epoch,
+                Some(Answer::Exists(it)) if it.created_at == *at && it.completed_at.is_none() => {
+                    it.epoch
+                }
+                // The id has finished, or belongs to another attempt.
+                _ => continue,
+            };
+            if let Some(decision) = decisions.iter_mut().find(|it| it.append.id == *id) {
+                decision.append.epoch = epoch;
+                self.commit(&[&*decision]).await?;
+            }
+        }
+        for id in rewind::owned(self.connect().await?, inner).await? {
+            self.undriven.add_adoption(id);
+        }
+        Ok(())
     }
 
     /// Brings the batch's rows into the view. Returns whether it has locked them in a transaction.
@@ -634,6 +694,20 @@ impl<'a> Writer<'a> {
                 self.connection.take_if(|_| matches!(found, Err(StorageError::NoResponse(_))));
                 reply.send(found.map_err(|error| error.at(inner.label())));
             }
+            Request::Notes(change, prefix, reply) => {
+                let found = async { rewind::notes(self.connect().await?, &change, prefix).await };
+                let found = found.await;
+                self.connection.take_if(|_| matches!(found, Err(StorageError::NoResponse(_))));
+                reply.send(found.map_err(|error| error.at(self.inner.label())));
+            }
+            // A second request, for a loss during the first, finds nothing to do.
+            Request::Resume(_, reply) if !self.is_rewound => reply.send(Ok(())),
+            Request::Resume(again, reply) => {
+                let resumed = Box::pin(self.resume(again)).await;
+                self.is_rewound = resumed.is_err();
+                self.connection.take_if(|_| resumed.is_err());
+                reply.send(resumed.map_err(|error| error.at(self.inner.label())));
+            }
             Request::Probe(reply) => reply.send(self.probe().await),
             Request::Find(lookup) => {
                 if let Some(query) = self.inner.lookups.add(lookup)
@@ -686,14 +760,18 @@ impl<'a> Writer<'a> {
         &mut self,
         take: impl AsyncFnOnce(&Connection, &Inner, &mut Undriven) -> Result<Vec<Adopted>>,
     ) -> Result<Vec<OpenCoordination>, JournalError> {
+        // A pooler's connection may outlive the server.
+        self.last_commit.is_unchecked |=
+            self.connection.as_ref().is_some_and(|it| it.0.is_pooled());
         let adopted = match (self.connect().await.map(drop), &self.connection) {
-            (Ok(()), Some((connection, _))) => {
+            (Ok(()), Some((connection, _))) if !self.is_rewound => {
                 take(connection, self.inner, &mut self.undriven).await
             }
             (connected, _) => connected.map(|()| Vec::new()),
         };
         self.connection.take_if(|_| adopted.is_err());
         let adopted = adopted.map_err(|error| error.at(self.inner.label()))?;
+        self.last_commit.note(adopted.iter().map(|(it, _)| (&*it.stored, it.version)));
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {
             self.view.insert(open.id.clone(), existing);
@@ -817,6 +895,8 @@ mod tests {
             appended: None,
             requests: Vec::new(),
             backoff: None,
+            last_commit: LastCommit::default(),
+            is_rewound: false,
         });
         let answers = answers.try_recv().unwrap();
         let is_right = matches!(answers[..], [(1, Answer::Unconfirmed(_)), (2, Answer::Failed(_))]);

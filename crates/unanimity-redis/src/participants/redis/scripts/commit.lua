@@ -3,7 +3,7 @@
 -- If Redis rejects a command partway through, the staged writes are kept, and a retried commit
 -- applies them again.
 
-local id, own = take(), take()
+local id, own, score = take(), take(), take()
 local packed = redis.call('HGET', prepared, id)
 if not packed then
     if redis.call('ZSCORE', committed, id) then
@@ -20,7 +20,7 @@ for _, operation in ipairs(staged.writes) do
         return answer
     end
 end
-redis.call('ZADD', committed, now(), id)
+redis.call('ZADD', committed, score ~= '' and score or now(), id)
 release(staged, own)
 redis.call('HDEL', prepared, id)
 return { 'done' }

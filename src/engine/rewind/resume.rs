@@ -1,0 +1,86 @@
+//! Continues after the journal has lost records that it had confirmed to this process.
+//!
+//! The process's memory is then ahead of the journal, so it drops everything that it drives, and
+//! adopts it again as if it had restarted. Invariant: its open two-phase commits are recorded again
+//! before that, with every commit that was confirmed, so recovery finishes them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::survey::Awaited;
+use crate::engine::core::Core;
+use crate::engine::drive::EngineState;
+use crate::engine::recovery::reports::Collector;
+use crate::engine::table::Entry;
+use crate::journal::{Append, JournalError};
+use crate::model::outcome::Decision;
+use crate::model::record::Record;
+use crate::model::request::CoordinationType;
+
+const RETRY_WAIT: Duration = Duration::from_millis(200);
+
+impl EngineState {
+    pub(crate) fn journal_rewound(&mut self, core: &Core) {
+        let awaited = Awaited::new(core);
+        let again = self.table.recorded_entries().flat_map(|it| core.records_of(it)).collect();
+        let ids: Vec<_> = self.table.recorded_entries().map(|it| it.id().clone()).collect();
+        self.adopted_conflicts.clear();
+        self.key_order.reads.is_stale = true;
+        self.orphans.forget_all();
+        for id in ids {
+            if let Some(key) = self.table.recorded(&id) {
+                self.stop_driving(core, key);
+            }
+        }
+        // The journal must reject these records, so they precede the request.
+        self.flush(core);
+        core.resume_journal(again, awaited);
+    }
+}
+
+impl Core {
+    /// The records with which recovery can finish a two-phase commit.
+    fn records_of(&self, entry: &Entry) -> Vec<Append> {
+        let (request, epoch) = (entry.machine.request(), entry.machine.epoch());
+        if request.kind != CoordinationType::TwoPhaseCommit {
+            return Vec::new();
+        }
+        let stores = if entry.locks.is_resumed {
+            entry.store_identities.clone()
+        } else {
+            self.identities_of(request)
+        };
+        let recorded = self.recorded_operations(request).map(|it| request.with_operations(it));
+        let request = recorded.map_or_else(|| Arc::clone(request), Arc::new);
+        let owner = self.ports.journal.instance().clone();
+        let begin = Record::Begin { request, owner, epoch, locks: Vec::new(), stores };
+        let mut records =
+            vec![Append::forced(entry.id().clone(), epoch, entry.begin_time(), begin)];
+        let is_confirmed = entry.pending_record.is_none_or(|it| it.decision.is_none());
+        if entry.machine.view().decision == Some(Decision::Commit) && is_confirmed {
+            let decision = Record::Decision {
+                decision: Decision::Commit,
+                reason: None,
+                read_only: entry.machine.read_only_stores(),
+                receipts: Vec::new(),
+            };
+            records.push(Append::forced(entry.id().clone(), epoch, self.clock.now(), decision));
+        }
+        records
+    }
+
+    fn resume_journal(&self, again: Vec<Append>, awaited: Awaited) {
+        let same = again.clone();
+        let reply = self.reply(move |core, resumed: Result<(), JournalError>| {
+            if let Err(error) = resumed {
+                tracing::debug!(%error, "cannot continue after the journal's loss yet");
+                return core.after(RETRY_WAIT, |core| core.resume_journal(same, awaited));
+            }
+            core.note_loss("it lacks a record that it had confirmed to a running service".into());
+            drop(awaited);
+            core.recover(Collector::new(None));
+            core.sweep(None);
+        });
+        self.ports.journal.resume(again, reply);
+    }
+}
