@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import json
 import math
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
@@ -18,6 +18,7 @@ from pathlib import PurePath
 from typing import Any
 
 from .._values import encode
+from .viewed import Viewed
 
 _BITS_MAX = 14_000
 _INDENTED_MAX = 1 << 20
@@ -68,6 +69,8 @@ def _as_plain_object(value: object) -> Any:
         # A fast path for vectors.
         if set(map(type, value)) == {float} and all(map(math.isfinite, value)):
             return list(value)
+        return [as_plain(inner) for inner in value]
+    if isinstance(value, Viewed) and isinstance(value, Sequence):
         return [as_plain(inner) for inner in value]
     module = type(value).__module__
     if isinstance(value, PurePath) or module in _SHOWN_AS_TEXT:

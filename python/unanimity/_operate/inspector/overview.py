@@ -6,12 +6,14 @@ Invariant: if the lock server or the cluster is unavailable, the other parts are
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
 from datetime import datetime, timezone
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ..._backends.consensus.views import ClusterStatus
 from ..._backends.locks.views import LockTable
+from ..._base.forks import cached_property
 from ..._base.formatting import count_of
 from ..._config.node import has_cluster
 from ..._exceptions import ConfigError, UnanimityError
@@ -29,6 +31,23 @@ _Part = TypeVar("_Part")
 _ROWS_MAX = 12
 
 
+class _LoadedOnUse(History):
+    """Coordinations whose values, which may be large, are read when a record is first used."""
+
+    def __init__(self, outlines: History, deployment: Deployment) -> None:
+        self._outlines, self._deployment = outlines, deployment
+
+    @cached_property
+    def _records(self) -> list[CoordinationRecord]:  # type: ignore[override]
+        with closing(self._deployment.fresh()) as deployment:
+            rows = [deployment.reader.describe(it.coordination_id) for it in self._outlines]
+        # None if it has been removed in the meantime.
+        return [CoordinationRecord.from_engine(row) for row in rows if row is not None]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return History, (self._records,)
+
+
 class DeploymentOverview(Overview):
     """The state of all processes. `unknown` has the reason for each part that is missing."""
 
@@ -39,11 +58,14 @@ class DeploymentOverview(Overview):
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
         work = reading.open_work()
-        latest = reader.history(history_filter(None, None, None, None, _ROWS_MAX, omits_hops=True))
+        # Other journals are read through a service, which may need the caller's event loop.
+        is_lazy = reading.database is not None
+        chosen = history_filter(None, None, None, None, _ROWS_MAX, outline=is_lazy, omits_hops=True)
+        self._shown = History(map(CoordinationRecord.from_engine, reader.history(chosen)))
         super().__init__(
             {**status, "states": without_runs(status["states"], self.runs)},
             [record.coordination_id for record in work.open],
-            History(map(CoordinationRecord.from_engine, latest)),
+            _LoadedOnUse(self._shown, reading.fresh()) if is_lazy else self._shown,
         )
         self._open = work.open
         self.read_at = datetime.now(timezone.utc)
@@ -87,7 +109,7 @@ class DeploymentOverview(Overview):
             self._active_table(),
             *_tables("contended locks", contended),
             *_tables("queues", self.queues),
-            *_tables("latest", self.latest),
+            *_tables("latest", self._shown),
         ]
         sections: list[Section] = [Facts(list(self._facts()))]
         for table in tables:
@@ -95,7 +117,7 @@ class DeploymentOverview(Overview):
             if len(table.rows) > _ROWS_MAX:
                 sections.append(Facts([("not shown", len(table.rows) - _ROWS_MAX)]))
         data = {name: value for name, value in vars(self).items() if not name.startswith("_")}
-        return View("", {**data, "latest": list(self.latest)}, sections)
+        return View("", data, sections)
 
     def _facts(self) -> Iterator[tuple[str, object]]:
         problems = [str(it) for it in self._problems]

@@ -39,7 +39,8 @@ pub(crate) static STATE_COLUMNS: LazyLock<String> = LazyLock::new(|| {
 /// The column `steps_summary` of a completed run without its large result, or else NULL. It cuts
 /// the text, because the JSON operators reject `\u0000`.
 const WITHOUT_RUN_RESULT: &str = r#"CASE WHEN t.state = 'committed'
-    AND pg_column_size(t.steps_summary) > 1024 THEN substring(left(t.steps_summary::text, 1024)
+    AND (pg_column_size(t.steps_summary) > 1024 OR octet_length(t.steps_summary::text) > 8192)
+    THEN substring(left(t.steps_summary::text, 1024)
         FROM '^([{]"steps":.[{]"operation_id":"[^"]*","state":"completed","attempts":1),"result":')
     || substring(right(t.steps_summary::text, 8192)
         FROM '^.*(,"started_at":[0-9]+,"completed_at":[0-9]+[}]],"run":[{]"batches":.*)$') END"#;
@@ -53,14 +54,16 @@ pub(crate) static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
             ORDER BY o.sequence_number)::text \
         FROM coordination_operations o WHERE o.coordination_id = t.coordination_id)";
     // The result of a run of an earlier release may be the error that a list shows.
-    let of_saga = r#"CASE WHEN pg_column_size(t.steps_summary) > 1024
-        AND left(t.steps_summary::text, 1) = '[' AND octet_length(t.steps_summary::text) > 8192
+    let of_saga = r#"CASE WHEN
+        left(t.steps_summary::text, 1) = '[' AND octet_length(t.steps_summary::text) > 8192
         AND strpos(t.steps_summary::text, chr(92) || 'u0000') = 0
         AND strpos(t.metadata::text, '"unanimity.workflow"') = 0
         THEN (SELECT json_agg((SELECT json_object_agg(f.key, f.value) FROM json_each(s.step) f
                 WHERE f.key <> 'result') ORDER BY s.rank)::text
             FROM json_array_elements(t.steps_summary) WITH ORDINALITY AS s(step, rank)) END"#;
-    let is_large = "pg_column_size(t.operations) > 1024";
+    // The first size is that after compression.
+    let is_large =
+        "(pg_column_size(t.operations) > 1024 OR octet_length(t.operations::text) > 8192)";
     let (first, bytes) = COLUMNS.split_at(COLUMNS.find("(SELECT").unwrap_or_default());
     let operations = format!("CASE WHEN {is_large} THEN {outlines} END");
     let steps = format!("coalesce({WITHOUT_RUN_RESULT}, {of_saga}, t.steps_summary::text)");
