@@ -6,18 +6,19 @@ the argument and says which values are valid.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import fields
 from functools import partial
-from inspect import iscoroutinefunction
+from inspect import isawaitable, iscoroutinefunction
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._backends.locks.native import NativeLockManager
-from .._backends.locks.owners import OwnedName
+from .._backends.locks.owners import IS_FOR_ENGINE
 from .._backends.locks.releasing import acquire_after_retries
+from .._base.contexts import contextmanager
 from .._base.log import logger
 from .._exceptions import ConfigError
 from .._runtime.blocking import async_of
@@ -130,17 +131,30 @@ def lock_manager_for_engine(manager: object) -> object:
         return manager.for_service()
     methods = {name: getattr(manager, name) for name in _LOCK_METHODS}
     if iscoroutinefunction(methods["acquire_lock"]):
-        methods["acquire_lock"] = partial(acquire_after_retries, cast("Any", manager))
-        if isinstance(manager, base):
-            methods["acquire_lock"] = partial(_acquire_for_engine, manager)
+        methods["acquire_lock"] = partial(_await_for_engine, acquire_after_retries, manager)
+    else:
+        methods["acquire_lock"] = partial(_acquire_for_engine, methods["acquire_lock"])
     return SimpleNamespace(**methods)
 
 
-async def _acquire_for_engine(
-    manager: NativeLockManager, resource_id: str, mode: Any, requester_id: str, seconds: int
-) -> Any:
-    """Call a subclass's override. Each call has a new task, but all are one coordination's."""
-    return await acquire_after_retries(manager, resource_id, mode, OwnedName(requester_id), seconds)
+def _acquire_for_engine(acquire: Callable[..., Any], *arguments: Any) -> Any:
+    with _for_engine():
+        answer = acquire(*arguments)
+    return _await_for_engine(lambda: answer) if isawaitable(answer) else answer
+
+
+async def _await_for_engine(acquire: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    with _for_engine():
+        return await acquire(*arguments)
+
+
+@contextmanager
+def _for_engine() -> Iterator[None]:
+    token = IS_FOR_ENGINE.set(True)
+    try:
+        yield
+    finally:
+        IS_FOR_ENGINE.reset(token)
 
 
 def consensus_for_engine(service: object) -> object | None:

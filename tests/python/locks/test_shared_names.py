@@ -9,7 +9,7 @@ import pytest
 
 from servers.lock_backends import KINDS, fresh, make_manager, try_lock, until
 from suite import seed
-from unanimity import CoordinationService, LockType, sync
+from unanimity import CoordinationService, LocalLockManager, LockType, sync
 from unanimity._backends.locks.journal import JournalLockManager
 from unanimity.stores import MemoryStore
 
@@ -159,6 +159,46 @@ async def test_a_coordination_enters_the_lock_that_was_acquired_under_its_id(man
             tx.on(store).put("lamp", 2)
         assert await store.get("lamp") == 2
         assert await manager.release_all("order-17") >= 1
+
+
+async def test_a_coordination_enters_the_locks_of_several_tasks(managers):
+    manager, store = managers[0], MemoryStore(name := fresh())
+    keys = [f"{name}/{it}" for it in "ab"]
+    await manager.acquire_many([(it, X) for it in keys], "other")
+    taking = asyncio.gather(*(manager.acquire_lock(it, X, "order-17") for it in keys))
+    for key in keys:
+        await until(lambda: manager.check_lock_status(key), ["held", "waiting"])  # noqa: B023
+    await manager.release_all("other")
+    assert all(await taking)
+    service = CoordinationService({name: store}, lock_manager=manager, journal="memory:")
+    async with service, service.transaction("order-17", timeout_seconds=20) as tx:
+        for key in "ab":
+            tx.on(store).put(key, 2)
+
+
+class Delegate:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
+class Decorated(Delegate):
+    def acquire_lock(self, *arguments, **options):
+        return self.inner.acquire_lock(*arguments, **options)
+
+
+@pytest.mark.parametrize("kind", ["async", "returns a coroutine"])
+async def test_a_coordination_enters_its_own_lock_through_a_wrapper(kind):
+    manager = (Delegate if kind == "async" else Decorated)(LocalLockManager())
+    store = MemoryStore("stock")
+    service = CoordinationService({"stock": store}, lock_manager=manager, journal="memory:")
+    async with service:
+        async with service.transaction(timeout_seconds=20) as tx:
+            await tx.lock(store, "lamp")
+            tx.on(store).put("lamp", 2)
+        assert await store.get("lamp") == 2
 
 
 async def test_two_journals_with_one_id_exclude_each_other(managers):

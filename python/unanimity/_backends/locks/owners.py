@@ -24,6 +24,10 @@ from ..._runtime.loop_thread import waiting_thread
 
 _numbers = count()
 
+IS_FOR_ENGINE = ContextVar("unanimity_lock_for_engine", default=False)
+"""Set while the engine calls a custom manager, which may pass the request on to a built-in one.
+Each such call has a new task, but all those with one name are one coordination's."""
+
 
 class OwnedName(str):
     """A requester's name whose owner the package knows. By default, the name itself is unique."""
@@ -106,6 +110,8 @@ class Owners:
         """Return the owner for a request, and its claims, which must be passed to `end`."""
         if isinstance(name, OwnedName):
             return name.owner, []
+        if IS_FOR_ENGINE.get():
+            return None, []
         # The engine rejects anything but strings.
         if not (wishes and isinstance(name, str) and all(isinstance(it, str) for it, _ in wishes)):
             return None, []

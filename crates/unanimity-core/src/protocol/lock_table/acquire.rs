@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
+use super::owners::Match;
 use super::queue::{Holder, OwnLock, Rank, Waiter};
 use super::registry::Slot;
 use super::{AcquireRequest, Answer, Effect, LockTable, Rule, State, Timer};
-use crate::model::lock::{Grant, LockError, LockId, LockMode, WaitId, ZERO_LEASE};
+use crate::model::lock::{Grant, LockError, LockId, LockMode, Owner, WaitId, ZERO_LEASE};
 use crate::model::time::Timestamp;
 
 /// The result of checking a request against the queue.
@@ -166,13 +167,23 @@ impl LockTable {
     }
 
     /// The requester that a request belongs to, if that has a lock or a wait. Of several that its
-    /// owner could join, one that holds a lock is preferred, because the request may be for it.
+    /// owner could join, one that holds a lock is preferred, because the request may be for it. A
+    /// coordination may join several, if its program has locked its keys from several tasks.
     fn requester_of(&self, request: &AcquireRequest<'_>) -> Option<Slot> {
+        let is_of_caller = matches!(request.owner, Some(Owner::Caller(_)));
+        let has_resource = |slot| {
+            let at = self.queues.find(request.resource.as_str());
+            at.is_some_and(|at| self.queues[at].own_lock(slot, request.mode) != OwnLock::None)
+        };
         let ranked = self.requesters.find_all(request.requester.as_str()).filter_map(|slot| {
             let requester = &self.requesters[slot];
             Some((requester.owners.matches(request.owner)?, requester.held.is_empty(), slot))
         });
-        ranked.min().map(|(_, _, slot)| slot)
+        let preferred = |one, other| {
+            let key = |it: (Match, bool, Slot)| (is_of_caller || !has_resource(it.2), it);
+            key(one).min(key(other)).1
+        };
+        ranked.reduce(preferred).map(|(_, _, slot)| slot)
     }
 
     fn add_requester(&mut self, request: &AcquireRequest<'_>) -> Slot {
