@@ -35,12 +35,23 @@ def _states_failure(answer: object) -> bool:
 
 
 def is_failure(answer: Any) -> bool:
-    """Whether a method that needs no result has returned a failure, and nothing else."""
+    """Whether a method that needs no result has returned a failure, and not data of its own."""
     if isinstance(answer, (str, Enum)):
         return _states_failure(answer)
+    if type(answer) is tuple and len(answer) == 2:
+        return answer[0] is False and isinstance(answer[1], (str, BaseException))
+    if not _states_failure(answer):
+        return False
     names: Any = answer if isinstance(answer, Mapping) else getattr(answer, "_fields", None)
     names = names or getattr(answer, "__dict__", None) or getattr(answer, "__slots__", ())
-    return bool(names) and _RESULT_FIELDS.issuperset(names) and _states_failure(answer)
+    is_result = any(it in ("store_name", "retryable") or str(it)[:5] == "error" for it in names)
+    if is_result or _RESULT_FIELDS.issuperset(names):
+        return True
+    warn_user(
+        f"a store returned a {type(answer).__name__} that states a failure next to other data, "
+        "which counts as a success; raise an exception on failure, and return None on success"
+    )
+    return False
 
 
 def is_rejection(answer: Any) -> bool:

@@ -60,7 +60,11 @@ fn fields(
     let mut metadata = if metadata.is_none() {
         Value::Map(Vec::new())
     } else {
-        value_within(&metadata, budget).map_err(|bad| BadField::value(bad, "metadata"))?
+        let checked = budget.bytes_left().map(|left| value_size::check_plain(&metadata, left));
+        // The conversion reports any other problem, with its path.
+        let excess = checked.and_then(Result::err).filter(|bad| bad.excess.is_some());
+        let converted = excess.map_or_else(|| value_within(&metadata, budget), Err);
+        converted.map_err(|bad| BadField::value(bad, "metadata"))?
     };
     let vectors = VectorStores::take(&kind, &mut metadata)
         .filter(|_| engine.is_some_and(Coordinator::packs_floats));

@@ -60,6 +60,11 @@ pub(crate) fn check(object: &Bound<'_, PyAny>, bytes_max: usize) -> Result<(), B
     Estimate::new(bytes_max).add(object, 0)
 }
 
+/// Like [`check`], with the digits of the numbers, for a value that is never packed.
+pub(crate) fn check_plain(object: &Bound<'_, PyAny>, bytes_max: usize) -> Result<(), BadValue> {
+    Estimate { counts_digits: true, ..Estimate::new(bytes_max) }.add(object, 0)
+}
+
 /// Rejects operations whose JSON is certainly too large, together and with the digits of their
 /// numbers. Those count only if an operation cannot be packed.
 pub(crate) fn check_operations<'py>(
