@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -64,6 +65,16 @@ def is_application_running() -> bool:
         with suppress(RuntimeError):
             thread.join(max(0, deadline - time.monotonic()))
     return any(not it.daemon and it not in own for it in threading.enumerate())
+
+
+def exit_early() -> None:
+    """Run all exit handlers now, in their usual order. The drain is one of them."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None:
+        # Such a child may have inherited its parent's handlers, which Python does not run there.
+        run_stage(Stage.DRAIN)
+    else:
+        atexit._run_exitfuncs()
 
 
 def run_stage(stage: Stage) -> None:

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from .._base.exit_sequence import Stage, at_exit, is_application_running, run_stage
+from .._base.exit_sequence import Stage, at_exit, exit_early, is_application_running
 from .._base.forks import live_members
 from .._base.timeouts import with_timeout
 from .._exceptions import ServiceClosed
@@ -270,10 +270,10 @@ class LoopThread:
         self._open[id(part)] = part
 
     def _exit_early(self) -> None:
-        """Drain while steps can use executors. An idle service stays open for `atexit` handlers."""
+        """If a service has work, drain while its steps can still use executors."""
         parts = [it for it in live_members(self._open) if hasattr(it, "_has_work")]
         if parts and not is_application_running() and any(it._has_work() for it in parts):
-            run_stage(Stage.DRAIN)
+            exit_early()
 
     def _exit(self, deadline: float) -> None:
         if (loop := self._loop) is None:

@@ -60,6 +60,11 @@ def test_an_idle_service_stays_open_for_a_later_exit_handler():
     assert output_of("atexit.register(use)") == ["used"]
 
 
+def test_a_busy_service_stays_open_for_a_later_exit_handler():
+    program = 'service.start_workflow(order, "to_thread"); has_begun.wait(); atexit.register(use)'
+    assert output_of(program) == ["used", "sent"]
+
+
 def test_a_busy_service_stays_open_for_a_thread_that_outlives_the_main_one():
     program = """
 service.start_workflow(order, "to_thread")
