@@ -110,12 +110,21 @@ def resolve_old_names() -> None:
 
 
 class _OldNames:
-    """Finds and loads the current module for an old name, so that both are the same object."""
+    """Finds and loads the current module for an old name, so that both are the same object.
+
+    It also returns a module that a tool has removed from `sys.modules`, as coverage does, while its
+    package remains. A second copy would not recognize the objects of the first.
+    """
 
     @classmethod
     def find_spec(cls, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name in _MODULES or name in _PACKAGES:
             return ModuleSpec(name, cls, is_package=name in _PACKAGES)  # type: ignore[arg-type]
+        package, _, own_name = name.rpartition(".")
+        if name.startswith("unanimity.") and target is None and package in sys.modules:
+            known = vars(sys.modules[package]).get(own_name)
+            if isinstance(known, ModuleType) and known.__name__ == name:
+                return ModuleSpec(name, cls, loader_state=known)  # type: ignore[arg-type]
         return None
 
     @staticmethod
@@ -126,3 +135,5 @@ class _OldNames:
     def exec_module(module: ModuleType) -> None:
         if (name := module.__name__) in _MODULES:
             sys.modules[name] = import_module(_MODULES[name])
+        elif known := getattr(module.__spec__, "loader_state", None):
+            sys.modules[name] = known

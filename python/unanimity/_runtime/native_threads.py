@@ -12,6 +12,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, Protocol
 
 
@@ -30,7 +31,9 @@ def native(module: str, name: str) -> Any:
     """Return the original version of a standard library object that gevent may have patched."""
     monkey = _gevent()
     return (
-        getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
+        getattr(import_module(module), name)
+        if monkey is None
+        else monkey.get_original(module, name)
     )
 
 

@@ -36,6 +36,8 @@ with unittest.mock.patch.dict(sys.modules):
     use()
 use()
 """
+# As under pytest-cov, after our plugin has imported the package.
+PARTLY_FORGOTTEN = "import unanimity" + FORGOTTEN
 RESTORED = """
 import sys, unittest.mock
 use()
@@ -51,6 +53,8 @@ def output_of(program):
     return subprocess.check_output(command, text=True, timeout=PATIENCE).split()
 
 
-@pytest.mark.parametrize("program", [FORGOTTEN, RESTORED], ids=["forgotten", "restored"])
+@pytest.mark.parametrize(
+    "program", [FORGOTTEN, PARTLY_FORGOTTEN, RESTORED], ids=["forgotten", "partly", "restored"]
+)
 def test_each_import_gets_its_own_classes_and_a_fork_returns(program):
     assert output_of(program + FORK) == ["used"] * 3
