@@ -9,7 +9,7 @@ Invariant: each task is cancelled at most once, so that it can clean up.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextvars import Context, ContextVar
 from time import monotonic
 from typing import Any, NamedTuple
@@ -104,7 +104,7 @@ class Gathers:
 
     def _due_tasks(self) -> list[asyncio.Task[Any]]:
         tasks = (it for it in self._left() if it not in _cancelled)
-        return [it for it in tasks if self._is_shared_due or not _may_be_shared(it)]
+        return [it for it in tasks if self._is_shared_due or not _may_be_shared(it, self._calls)]
 
     @staticmethod
     def _cancel(tasks: list[asyncio.Task[Any]]) -> None:
@@ -152,17 +152,18 @@ class Gathers:
         return id(task) in call.unstarted if context is None else self._is_inside(context)
 
 
-def _may_be_shared(child: Any) -> bool:
-    """Whether cancelling a child of a `gather` would cancel a task that no `gather` has created."""
+def _may_be_shared(child: Any, own_calls: Container[Any]) -> bool:
+    """Whether cancelling a child of a `gather` would cancel a task that no own call has created."""
     if isinstance(child, GatheringFuture):
-        return any(_may_be_shared(it) for it in child._children if not it.done())
+        left = (it for it in child._children if not it.done())
+        return child not in own_calls or any(_may_be_shared(it, own_calls) for it in left)
     if not isinstance(child, asyncio.Task):
         return False
     task: Any = child
     # `gather` clears this flag in the tasks that it creates.
     if task._log_destroy_pending or isinstance(task._fut_waiter, asyncio.Task):
         return True
-    return _may_be_shared(task._fut_waiter) or _is_in_wait_for_of_task(task.get_coro())
+    return _may_be_shared(task._fut_waiter, own_calls) or _is_in_wait_for_of_task(task.get_coro())
 
 
 def _is_in_wait_for_of_task(coroutine: Any) -> bool:
