@@ -405,7 +405,7 @@ impl History {
             }
             try_join_all(writes).await?;
         }
-        let (all, mut decisions) = (found.iter().collect::<Vec<_>>(), self.decisions(false));
+        let (all, mut decisions) = (found.iter().collect::<Vec<_>>(), self.decisions(true));
         let removed = decisions.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut kept = Vec::new();
         for some in found.chunks(PAGE).filter(|_| removed < found.len() as u64) {

@@ -109,6 +109,10 @@ def call_service(
     from .._service import CoordinationService
     from .lock_advice import advising_on_locks
 
+    if config is None:
+        # This service does not know the application's retention period.
+        config = {"retention": {"finished_days": None}}
+
     async def run() -> _Answer:
         async with (
             CoordinationService(stores, journal=journal, config=config, **options) as service,

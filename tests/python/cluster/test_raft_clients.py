@@ -157,14 +157,12 @@ def test_a_frozen_holder_keeps_its_node_while_its_siblings_use_the_others(tmp_pa
         eventually(lambda: {state_of(before), state_of(during)} == {"client", "follower"})
 
 
-@pytest.mark.parametrize("data", ["memory", "elsewhere", "copy", "deleted"])
+@pytest.mark.parametrize("data", ["memory", "elsewhere", "deleted"])
 def test_a_node_is_never_taken_over_without_its_data(tmp_path: Path, data: str) -> None:
     first = {"data_dir": "memory:"} if data == "memory" else {}
-    other = {"data_dir": str(tmp_path / "other")} if data in ("elsewhere", "copy") else {}
+    other = {"data_dir": str(tmp_path / "other")} if data == "elsewhere" else {}
     with RaftCluster(tmp_path, "a", **first) as cluster, ExitStack() as stack:
         assert cluster.leader().decide("t1", "COMMIT", {})
-        if data == "copy":
-            shutil.copytree(tmp_path / "a", tmp_path / "other")
         sibling = sibling_of(cluster, "a", stack, **other)
         assert sibling.insist("read", "t1")["decision"] == "COMMIT"
         if data == "deleted":
@@ -172,7 +170,16 @@ def test_a_node_is_never_taken_over_without_its_data(tmp_path: Path, data: str) 
         cluster.nodes["a"].kill()
         eventually(lambda: sibling.ask("status")["trouble"], "the loss of the majority")
         assert state_of(sibling) == "client"
-        assert (tmp_path / "other").exists() == (data == "copy")
+        assert not (tmp_path / "other").exists()
+
+
+def test_a_node_with_other_data_on_the_port_is_an_error(tmp_path: Path) -> None:
+    with RaftCluster(tmp_path, "a") as cluster, ExitStack() as stack:
+        assert cluster.leader().decide("t1", "COMMIT", {})
+        shutil.copytree(tmp_path / "a", tmp_path / "other")
+        with pytest.raises(NodeError, match="already in use") as caught:
+            sibling_of(cluster, "a", stack, data_dir=str(tmp_path / "other"))
+        assert caught.value.code == "config.address"
 
 
 def test_another_node_on_the_port_is_an_error(tmp_path: Path) -> None:

@@ -93,10 +93,14 @@ impl Options {
                 if role == Role::Node {
                     return Err(AccessError::Taken(Box::new(error)));
                 }
+                // The node on the port has other data, and may belong to another deployment.
+                if self.is_data_free() && began.elapsed() >= PORT_PATIENCE {
+                    return Err(error);
+                }
             }
             let has_same_data = self.is_data_locked();
-            if !has_same_data && self.has_data() && began.elapsed() < PORT_PATIENCE {
-                // The node is probably exiting. If it is not, this directory is only a copy.
+            if !has_same_data && self.has_data() {
+                // The node is probably exiting.
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
