@@ -69,7 +69,9 @@ class ConfigReader:
         # The other sections are the application's.
         for name, node in root.value.items():
             at = origin.at(node.line)
-            if name != ROOT and get_close_matches(name, [ROOT], cutoff=0.9):
+            # Sections with anchors have names such as `x-coordination-service`.
+            is_derived = ROOT in name or name.startswith("x-")
+            if not is_derived and get_close_matches(name, [ROOT], cutoff=0.9):
                 self._report(at, name, "is unknown", f"move its settings below {ROOT}")
             elif name in _children_of(""):
                 self._warnings.append(

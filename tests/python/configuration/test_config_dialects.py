@@ -18,6 +18,8 @@ logging:
   level: info
   level: debug
 released: 2026-01-02
+x-coordination-service: {}
+coordination_service_dev: {}
 """
 
 
