@@ -8,7 +8,7 @@ use pyo3::types::{PyDict, PyTuple};
 
 use crate::errors;
 
-const NAMES: [(&str, &str); 14] = [
+const NAMES: [(&str, &str); 15] = [
     ("Raft", "RaftClient"),
     ("Raft", "RaftNode"),
     ("Raft", "backup_of_node_folder"),
