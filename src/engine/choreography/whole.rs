@@ -13,6 +13,7 @@ use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
+use crate::model::workflow::level::Level;
 use crate::protocol::choreography::Route;
 use crate::protocol::operator;
 
@@ -57,7 +58,9 @@ pub fn with_hops(
     mut stored: StoredCoordination,
     reply: JournalReply<StoredCoordination>,
 ) {
-    if !is_choreographed(&stored.request) {
+    // A finished saga of an earlier release stays as that release has reported it.
+    let is_past = stored.completed_at.is_some() && stored.owner.level() <= Level::LOANS;
+    if is_past || !is_choreographed(&stored.request) {
         return reply.send(Ok(stored));
     }
     let saga = Arc::clone(&stored.request);
