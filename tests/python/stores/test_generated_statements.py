@@ -9,8 +9,8 @@ import pymysql
 import pytest
 
 import suite
-from oracles.sql_grammar import FAMILIES, Grammar
 from servers.sql_databases import DRIVER_ERRORS, ROUTES, Database
+from sql_grammar import FAMILIES, Grammar
 from unanimity import SqliteStore, StoreError, TransactionAborted
 
 # Floats hold these exactly, and their text has a different order.
