@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from ledger import request
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore
+from unanimity.cli.services import call_service
 from unanimity.stores import PostgresStore
 from waiting import until
 
@@ -103,6 +106,28 @@ async def test_gc_removes_the_decisions_too(config, is_running: bool) -> None:
     async with sqlite_service(config) as service:
         assert await service.history() == []
         assert await decided(service, "ann", "bob", "own") == ["own"]
+
+
+async def test_erase_cleans_the_journal_while_the_cluster_has_no_majority(config) -> None:
+    # Without the cluster, as for a last resource.
+    async with sqlite_service({"journal": config["journal"]}) as service:
+        await add_users(service, "ann", "bob")
+    config["consensus"]["cluster_nodes"] += [f"127.0.0.1:{it}" for it in free_ports(2)]
+    config["node_id"] = config["consensus"]["cluster_nodes"][0]
+    Path("config.yaml").write_text(json.dumps({"coordination_service": config}))
+    # No row is left to delete, which would need a decision.
+    for store in ("east", "west"):
+        with closing(sqlite3.connect(f"{store}.db")) as database, database:
+            database.execute("DELETE FROM users WHERE id = 'ann'")
+    await run(f"erase ann east=users.id west=users.id {STORES}")
+    assert "ann" not in (await run("list --config config.yaml")).stdout
+
+
+def test_a_command_without_a_configuration_applies_no_retention(config) -> None:
+    async def days(service):
+        return service.config.retention.finished_days
+
+    assert call_service(config["journal"], {}, None, days) is None
 
 
 async def _is_idle(service) -> bool:

@@ -391,6 +391,25 @@ async def test_a_leftover_that_may_lead_to_shared_work_outlasts_the_others(way, 
     assert way != "own task" or not results[0].cancelled()
 
 
+async def test_so_does_a_leftover_that_awaits_the_gather_of_another_caller(monkeypatch):
+    monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.01)
+    may_load = asyncio.Event()
+    models = asyncio.gather(may_load.wait(), may_load.wait())
+
+    async def hang():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            asyncio.get_running_loop().call_later(0.01, may_load.set)
+
+    async def work():
+        if not may_load.is_set():
+            await asyncio.gather(awaiting(models), hang(), fail())
+        return await models
+
+    assert await result_of(work, max_retries=1) == [True, True]
+
+
 @pytest.mark.parametrize("timeout", [None, 0.5])
 async def test_such_a_leftover_is_cancelled_in_the_end(timeout, monkeypatch):
     monkeypatch.setattr(attempt, "_GATHER_SECONDS", 0.01)
