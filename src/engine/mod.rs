@@ -317,5 +317,6 @@ fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationRe
         stores: stores.iter().filter_map(|name| StoreName::new(name).ok()).collect(),
         is_repeated: false,
         is_unreported: true,
+        lock_error: None,
     }
 }

@@ -27,6 +27,7 @@ from .._backends.locks.services import (
     parse,
     processes_of,
 )
+from .._backends.locks.waits import wait_of
 from .._base.contexts import contextmanager
 from .._base.ids import mint
 from .._base.timeouts import with_timeout
@@ -44,8 +45,6 @@ if TYPE_CHECKING:
 _SHOWN_AFTER_SECONDS = 1
 # How long the journal may delay a list of locks or an error.
 _READ_SECONDS = 2
-_BLOCKED_BY = "; blocked by "
-_QUOTED = re.compile("'([^']+)'")
 _OF_BLOCK = re.compile(r".*:\d+:[0-9a-f]{16}")
 
 
@@ -173,14 +172,16 @@ async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> H
 
 async def name_blockers(service: ServiceCore, error: LockTimeout) -> None:
     """Add their processes to the transactions that a timeout's message names."""
-    error.args = (await with_blockers_named(service, str(error.args[0])), *error.args[1:])
+    error.args = (await with_blockers_named(service, str(error.args[0]), error), *error.args[1:])
 
 
-async def with_blockers_named(service: ServiceCore, message: str) -> str:
+async def with_blockers_named(service: ServiceCore, message: str, failure: object) -> str:
     """Return the message of a lock timeout, with the processes of the blocking transactions."""
-    head, separator, blockers = message.rpartition(_BLOCKED_BY)
-    ids = [it for it in _QUOTED.findall(blockers) if not _OF_BLOCK.fullmatch(it)]
-    if separator and ids:
+    wait = wait_of(failure)
+    ids = [it for it in (wait.blockers if wait else ()) if not _OF_BLOCK.fullmatch(it)]
+    if ids:
         for id, process in (await details_of(service, ids)).processes.items():
-            blockers = blockers.replace(f"'{id}'", f"'{id}' (process {process})")
-    return head + separator + blockers
+            # The blockers come last, and the resource may have the same name as one of them.
+            parts = message.rsplit(f"'{id}'", ids.count(id))
+            message = f"'{id}' (process {process})".join(parts)
+    return message

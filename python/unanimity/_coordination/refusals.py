@@ -6,12 +6,12 @@ Invariant: memory use is bounded, no matter how many requests are rejected.
 
 from __future__ import annotations
 
-import re
 import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
+from .._backends.locks.waits import Wait, wait_of
 from .._exceptions import LockTimeout
 from .._types import LEAVES_ID_FREE, CoordinationResult, Outcome
 
@@ -19,9 +19,6 @@ _LATEST_MAX = 500
 _CAUSES_MAX = 100
 # The count for a cause restarts if the cause has not been seen for this long.
 _EPISODE_SECONDS = 600.0
-# These match the engine's message for a lock timeout.
-_WAITED = re.compile(r"^timed out after (\d+) ms")
-_LOCK = re.compile(r"timed out after \d+ ms waiting for the (\w+) lock on '(.*?)'; blocked by ")
 # A shorter wait is treated as a try-lock, and is not recorded.
 _WAITED_MS_MIN = 1_000
 _LOCK_FAILURE_PREFIX = "not started: "
@@ -41,28 +38,34 @@ class Refusals:
             began = time.time() - result.execution_duration_ms / 1000
             message = (result.error_message or "").removeprefix(_LOCK_FAILURE_PREFIX)
             stores = map(str, result.participating_stores)
-            self._add(str(result.coordination_id), str(result.code), message, began, stores)
+            id, code = str(result.coordination_id), str(result.code)
+            self._add(id, code, message, began, stores, wait_of(result))
 
     def note_lock(self, requester: str, error: LockTimeout, timeout: float | None) -> None:
         """Record a timeout of a lock that the application requested explicitly."""
-        waited = _WAITED.search(str(error))
-        waited_ms = int(waited[1]) if waited else _WAITED_MS_MIN
+        wait = wait_of(error)
+        waited_ms = _WAITED_MS_MIN if wait is None else wait.waited_ms
         if isinstance(timeout, (int, float)):
-            # If a request has several locks, the message only has the wait for the last one.
+            # If a request has several locks, the error only has the wait for the last one.
             waited_ms = max(waited_ms, int(timeout * 1000))
         if waited_ms >= _WAITED_MS_MIN:
             began = time.time() - waited_ms / 1000
-            self._add(requester, str(error.code), str(error), began, ())
+            self._add(requester, str(error.code), str(error), began, (), wait)
 
     def _add(
-        self, requester: str, code: str, message: str, began: float, stores: Iterable[str]
+        self,
+        requester: str,
+        code: str,
+        message: str,
+        began: float,
+        stores: Iterable[str],
+        wait: Wait | None,
     ) -> None:
         now = time.time()
-        lock = _LOCK.match(message)
         # Other messages may contain numbers and ids, so they are grouped by code.
         cause = message if code == "store.paused" else code
-        if lock is not None:
-            cause = f"no {lock[1]} lock on '{lock[2]}'"
+        if wait is not None:
+            cause = f"no {wait.mode} lock on '{wait.resource}'"
         refusal = {
             "id": requester,
             "code": code,
@@ -73,7 +76,7 @@ class Refusals:
             # Excludes the blockers: they include other waiters, which vary for the same cause.
             "cause": cause,
             # The resource that the request was waiting for.
-            "resource": None if lock is None else lock[2],
+            "resource": None if wait is None else wait.resource,
         }
         self._latest.append(refusal)
         known = self._causes.pop(cause, None)

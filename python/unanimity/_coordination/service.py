@@ -685,7 +685,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
         if result.code == "transaction.aborted.lock_timeout" and result.error_message:
-            result.error_message = await with_blockers_named(self, result.error_message)
+            result.error_message = await with_blockers_named(self, result.error_message, result)
         await explain_rejected_token(self, result)
         await add_recorded_cause(self, result)
         await note_free_id(self, result)

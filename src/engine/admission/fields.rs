@@ -41,7 +41,7 @@ impl Core {
         };
         let now = self.clock.now();
         let callers = Follower::of_request(vec![submission.waiter], request, now).collect();
-        self.respond_unless_stored(submission.request, callers, outcome, now);
+        self.respond_unless_stored(submission.request, callers, outcome, None, now);
         None
     }
 

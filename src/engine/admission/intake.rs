@@ -40,6 +40,7 @@ pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, 
         stores: request.stores.clone(),
         is_repeated: false,
         is_unreported: true,
+        lock_error: None,
     }));
 }
 
@@ -314,7 +315,7 @@ impl EngineState {
                 let now = core.clock.now();
                 let callers =
                     Follower::of_request(vec![submission.waiter], &request, now).collect();
-                core.respond_unless_stored(request, callers, outcome, now);
+                core.respond_unless_stored(request, callers, outcome, None, now);
             }
         }
     }

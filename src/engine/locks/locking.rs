@@ -88,6 +88,8 @@ pub(crate) struct HeldLocks {
     pub(crate) ticket: Option<Box<Ticket>>,
     /// The locks that were lost before the manager's response arrived, with the reasons.
     lost_early: Vec<(LockId, String)>,
+    /// Why a new coordination did not get its locks.
+    error: Option<Box<LockError>>,
 }
 
 /// The first start times of rejected coordinations. A retry keeps its original age, so that the
@@ -331,6 +333,7 @@ impl EngineState {
                 let code = code_of(&error);
                 tracing::info!(coordination = %id, code, %error, "could not acquire its locks");
                 if !entry.locks.is_resumed {
+                    entry.locks.error = Some(Box::new(error.clone()));
                     self.first_starts.remember(id, began);
                 }
                 let reason = Reason::new(code, format!("not started: {error}"));
@@ -592,7 +595,8 @@ impl Core {
     pub(crate) fn respond_unrecorded(&self, entry: &mut Entry, outcome: &Outcome) {
         let callers = Follower::of_entry(entry);
         let request = Arc::clone(entry.machine.request());
-        self.respond_unless_stored(request, callers, outcome.clone(), entry.machine.began_at());
+        let (lock_error, began_at) = (entry.locks.error.take(), entry.machine.began_at());
+        self.respond_unless_stored(request, callers, outcome.clone(), lock_error, began_at);
     }
 
     /// Responds to callers with `outcome` if the journal does not know their request's id. Another
@@ -603,6 +607,7 @@ impl Core {
         request: Arc<CoordinationRequest>,
         callers: Vec<Follower>,
         outcome: Outcome,
+        lock_error: Option<Box<LockError>>,
         began_at: Timestamp,
     ) {
         let Some(core) = self.this.upgrade().filter(|_| !callers.is_empty()) else { return };
@@ -614,10 +619,9 @@ impl Core {
                     respond_from_journal(&request, callers, &stored).into_iter().for_each(follow);
                 }
                 Ok(Ok(None)) => {
-                    Follower::respond_unstarted(
-                        callers,
-                        core.result_of(&request, outcome, began_at),
-                    );
+                    let mut result = core.result_of(&request, outcome, began_at);
+                    result.lock_error = lock_error;
+                    Follower::respond_unstarted(callers, result);
                 }
                 Ok(Err(_)) | Err(_) => {
                     let message = format!(

@@ -254,7 +254,7 @@ impl EngineState {
             if matches!(recorded, Ok(true)) {
                 Follower::respond_unstarted(callers, result.clone());
             } else {
-                this.respond_unless_stored(request, callers, outcome, began_at);
+                this.respond_unless_stored(request, callers, outcome, None, began_at);
             }
             match (recorded, command) {
                 (Err(error), command) => command.fail(error),

@@ -47,6 +47,7 @@ pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
         stores: stored.request.stores.clone(),
         is_repeated: false,
         is_unreported: false,
+        lock_error: None,
     }
 }
 
@@ -114,6 +115,7 @@ impl Core {
             stores: request.stores.clone(),
             is_repeated: false,
             is_unreported: false,
+            lock_error: None,
         }
     }
 }

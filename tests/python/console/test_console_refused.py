@@ -126,7 +126,8 @@ def test_every_lock_timeout_is_recorded(tmp_path: Path) -> None:
 
 def test_a_timeout_is_recorded_if_earlier_locks_used_up_a_part_of_it() -> None:
     refusals = Refusals()
-    error = LockTimeout("timed out after 999 ms waiting for the shared lock on 'a'; blocked by 'b'")
+    error = LockTimeout("timed out")
+    error._lock_wait = ("a", "shared", 999, ["b"])
     refusals.note_lock("reader", error, 1)
     assert [one["id"] for one in refusals.report()["latest"]] == ["reader"]
 

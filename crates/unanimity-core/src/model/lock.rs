@@ -327,6 +327,24 @@ pub enum LockError {
     Closed,
 }
 
+/// The ids in the `blockers` of a timeout. Lock hosts and the functions in PostgreSQL, which may be
+/// of an earlier release, send them as text, with each id in single quotes.
+pub fn blocker_ids(blockers: &str) -> Vec<&str> {
+    blockers.split('\'').skip(1).step_by(2).collect()
+}
+
+/// The reasons for a lost lock that concern its lease. A lock host sends them as text.
+pub mod lease_end {
+    /// The holder's clock has passed the end of the lease.
+    pub const EXPIRED: &str = "its lease expired";
+    /// The lock table has ended the lease.
+    pub const NOT_RENEWED: &str = "its lease expired without being renewed";
+    /// The server no longer has the lock.
+    pub const GONE: &str = "it was released by another process, or its lease expired";
+    /// All of these reasons.
+    pub const ALL: [&str; 3] = [EXPIRED, NOT_RENEWED, GONE];
+}
+
 fn describe(deadlock: &Deadlock) -> String {
     let Deadlock { victim, cycle, resource, .. } = deadlock;
     let quoted: Vec<String> = cycle.iter().map(|name| format!("'{name}'")).collect();

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, StoreName};
 use super::intervention::Contradiction;
+use super::lock::LockError;
 use super::named_enum;
 use super::time::Timestamp;
 
@@ -234,6 +235,8 @@ pub struct CoordinationResult {
     pub is_repeated: bool,
     /// Whether the request never began, so that no state machine has published its events.
     pub is_unreported: bool,
+    /// Why the request did not get its locks. Such a result is never stored.
+    pub lock_error: Option<Box<LockError>>,
 }
 
 /// One store's part in a coordination, for histories and timelines.

@@ -28,6 +28,16 @@ pub enum DbError {
         /// The reason, and what to do.
         reason: String,
     },
+    /// A statement failed while the database was being opened.
+    #[error("cannot open {path}: {reason}")]
+    Server {
+        /// The database.
+        path: String,
+        /// The reason, and what to do.
+        reason: String,
+        /// The SQLSTATE, or empty if the server did not send one.
+        sqlstate: String,
+    },
     /// The file belongs to another program.
     #[error("{path} does not belong to unanimity: {reason}")]
     Foreign {
@@ -60,7 +70,11 @@ impl DbError {
     /// Whether the server closed the connection, in which case reconnecting may help.
     pub fn is_disconnect(&self) -> bool {
         // The SQLSTATE classes for operator intervention and connection exceptions.
-        let codes = ["(SQLSTATE 57P", "(SQLSTATE 08"];
-        matches!(self, Self::Open { reason, .. } if codes.iter().any(|code| reason.contains(code)))
+        ["57P", "08"].iter().any(|class| self.sqlstate().starts_with(class))
+    }
+
+    /// The SQLSTATE, or empty if there is none.
+    pub fn sqlstate(&self) -> &str {
+        if let Self::Server { sqlstate, .. } = self { sqlstate } else { "" }
     }
 }

@@ -476,7 +476,9 @@ impl JournalError {
 impl From<DbError> for JournalError {
     fn from(error: DbError) -> Self {
         match error {
-            DbError::Open { path, reason } => Self::Open { path, reason },
+            DbError::Open { path, reason } | DbError::Server { path, reason, .. } => {
+                Self::Open { path, reason }
+            }
             DbError::Foreign { path, reason } => Self::Foreign { path, reason },
             DbError::Damaged { path, reason } => Self::Damaged { path, reason },
             DbError::NewerSchema { path, found, known } => Self::NewerSchema { path, found, known },

@@ -271,6 +271,12 @@ pub trait LockManager: Send + Sync {
         }));
     }
 
+    /// Whether the server's latest error was a missing privilege. Only the PostgreSQL manager
+    /// reports that.
+    fn was_denied(&self) -> bool {
+        false
+    }
+
     /// The locks held by this process and their holders, without querying a server. Only the
     /// ZooKeeper manager reports them.
     fn held_here(&self) -> Vec<(Grant, RequesterId)> {

@@ -12,6 +12,7 @@ use unanimity::locks::{
     Deadlock, Grant, LockError, LockInfo, LockMode, LockRequest, Owner, RequesterId, ResourceId,
     WaitForGraph,
 };
+use unanimity::model::lock::blocker_ids;
 use unanimity::model::time::Timestamp;
 
 use super::Bounds;
@@ -198,7 +199,15 @@ pub(crate) fn refused(py: Python<'_>, error: &LockError) -> PyResult<Py<PyAny>> 
     };
     let none = py.None();
     let made = RESULT.get(py)?.call1((false, &none, &none, error.to_string(), &none, cycle))?;
+    note_wait(&made, error)?;
     Ok(made.unbind())
+}
+
+/// Adds the facts of a timeout to a result or an exception, for `_backends/locks/waits.py`.
+pub(crate) fn note_wait(made: &Bound<'_, PyAny>, error: &LockError) -> PyResult<()> {
+    let LockError::Timeout { resource, mode, waited_ms, blockers } = error else { return Ok(()) };
+    let wait = (resource.as_str(), mode.to_string(), *waited_ms, blocker_ids(blockers));
+    made.setattr(intern!(made.py(), "_lock_wait"), wait)
 }
 
 /// An `ActiveLock`, or None.
@@ -254,7 +263,11 @@ impl Raise for LockError {
     fn raised(&self, py: Python<'_>) -> PyErr {
         let message = self.to_string();
         match self {
-            LockError::Timeout { .. } => errors::exception(py, "LockTimeout", &message, &[]),
+            LockError::Timeout { .. } => {
+                let raised = errors::exception(py, "LockTimeout", &message, &[]);
+                let told = note_wait(raised.value(py).as_any(), self);
+                told.map_or_else(|error| error, |()| raised)
+            }
             LockError::Deadlock(deadlock) => {
                 let raised = errors::exception(py, "DeadlockDetected", &message, &[]);
                 let told = raised.value(py).setattr("deadlock_cycle", names(&deadlock.cycle));

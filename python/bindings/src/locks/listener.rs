@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use pyo3::prelude::*;
 use unanimity::locks::{Deadlock, LockId, LockListener, RequesterId};
+use unanimity::model::lock::lease_end;
 
 use crate::threading::bridge::{Item, Shared};
 
@@ -21,7 +22,9 @@ pub(crate) struct PythonListener {
 impl LockListener for PythonListener {
     fn lost(&self, lock_id: &LockId, requester: &RequesterId, reason: &str) {
         let lost = Arc::clone(&self.lost);
-        let arguments = (lock_id.to_string(), requester.to_string(), reason.to_owned());
+        let is_lease_end = lease_end::ALL.contains(&reason);
+        let arguments =
+            (lock_id.to_string(), requester.to_string(), reason.to_owned(), is_lease_end);
         self.bridge.push(Item::Run(Box::new(move |py| lost.bind(py).call1(arguments).map(drop))));
     }
 

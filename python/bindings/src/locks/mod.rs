@@ -5,7 +5,7 @@
 //! awaitable otherwise. Invariants: no method blocks. A manager inherited by a forked child cannot
 //! be used. The file is long because it contains all methods of one class.
 
-mod convert;
+pub(crate) mod convert;
 mod interface;
 mod kinds;
 mod listener;
@@ -116,9 +116,14 @@ impl LockManager {
         })
     }
 
-    /// Registers callbacks that run on the event loop: `lost(lock_id, requester_id, reason)` when a
-    /// lock is lost, `suspended(lock_id, requester_id, seconds_left)` when the server stops
-    /// responding, and `resumed(lock_id, requester_id)` when it responds again.
+    /// Whether the server's latest error was a missing privilege.
+    fn was_denied(&self) -> bool {
+        self.manager.was_denied()
+    }
+
+    /// Registers callbacks that run on the event loop: `lost(lock_id, requester_id, reason,
+    /// is_lease_end)` when a lock is lost, `suspended(lock_id, requester_id, seconds_left)` when
+    /// the server stops responding, and `resumed(lock_id, requester_id)` when it responds again.
     fn listen(
         &self,
         py: Python<'_>,

@@ -18,6 +18,7 @@ use unanimity::model::step::StepSummary;
 use unanimity::model::time::Timestamp;
 use unanimity::protocol::stored::ManualAction;
 
+use crate::locks::convert::note_wait;
 use crate::once::{OnceCell, intern};
 use crate::values::convert::{Class, from_value};
 use crate::values::rows::list_of;
@@ -45,6 +46,9 @@ pub(crate) fn result(
     ))?;
     if let Some(cause) = cause {
         made.setattr(intern!(py, "_cause"), cause)?;
+    }
+    if let Some(error) = &result.lock_error {
+        note_wait(&made, error)?;
     }
     if result.is_repeated {
         made.setattr(intern!(py, "_is_repeated"), true)?;

@@ -36,10 +36,10 @@ class Holders:
         self.owners.renamed(old_id, held.requester_id, held.lock_id, held.lock_type)
         self.add(held)
 
-    def lost(self, lock_id: str, reason: str) -> None:
+    def lost(self, lock_id: str, reason: str, is_lease_end: bool = False) -> None:
         """Handle the manager's notification."""
         if (held := self._held.pop(lock_id, None)) is None:
-            if "lease expired" in reason:
+            if is_lease_end:
                 # A lock from `acquire_lock` has no object that could be tracked.
                 _LOG.warning("lock %s was lost: %s", lock_id, reason)
             self._early_losses[lock_id] = reason

@@ -89,7 +89,7 @@ async def usable(manager: NativeLockManager) -> NativeLockManager:
     try:
         await manager.start()
     except LockError as error:
-        if "permission denied" not in str(error):
+        if not manager.for_service().was_denied():
             # The server may come back. Until then, lock requests fail.
             return manager
         _LOG.warning(

@@ -655,7 +655,9 @@ class Listeners:
     def _notify(self, event: _Event, arguments: tuple[object, ...]) -> None:
         if event == "on_lost":
             self._holders.owners.released(str(arguments[0]), str(arguments[1]))
-            self._holders.lost(str(arguments[0]), str(arguments[2]))
+            self._holders.lost(str(arguments[0]), str(arguments[2]), bool(arguments[3]))
+            # The application's callbacks take no cause.
+            arguments = arguments[:3]
         for callback in list(self._callbacks.get(event, ())):
             try:
                 started = callback(*arguments)

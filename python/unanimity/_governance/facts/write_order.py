@@ -27,7 +27,7 @@ from ..._base.contexts import contextmanager
 from ..._base.ids import mint
 from ..._base.timeouts import with_timeout
 from ..._coordination.internals import Internals
-from ..._coordination.lock_holders import showing_wait, with_blockers_named
+from ..._coordination.lock_holders import name_blockers, showing_wait
 from ..._exceptions import DeadlockDetected, LockError, LockTimeout
 from ..._types import LockType
 from .marks import ERASURE_KEY, lock_of_announcements, lock_of_calls, lock_of_subject
@@ -128,7 +128,7 @@ class Place:
                         await held.acquire(missing, max(0.0, deadline - monotonic()))
                         self._locked.update(missing)
         except LockTimeout as error:
-            error.args = (await with_blockers_named(self._service, error.args[0]), *error.args[1:])
+            await name_blockers(self._service, error)
             raise
 
     @property

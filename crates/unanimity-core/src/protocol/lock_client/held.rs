@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use super::{Claim, Command, Effect, EndReason, Event, LockClient};
-use crate::model::lock::{Grant, LockError, LockId, LockMode, LockRequest, RequesterId, WaitId};
+use crate::model::lock::{
+    Grant, LockError, LockId, LockMode, LockRequest, RequesterId, WaitId, lease_end,
+};
 use crate::model::time::Timestamp;
 
 /// What a lock is to its holder.
@@ -163,7 +165,7 @@ impl<R, G, D> LockClient<R, G, D> {
             held.was_kept = is_valid && held.lease_until.is_none_or(|until| now < until);
             if !held.was_kept {
                 // No tick reports it from now on, and the server may never respond.
-                let reason = if is_valid { "its lease expired" } else { "its session expired" };
+                let reason = if is_valid { lease_end::EXPIRED } else { "its session expired" };
                 let lost = Event::Lost(lock_id.clone(), requester.clone(), reason.to_owned());
                 self.effects.push(Effect::Notify(lost));
             }
@@ -222,7 +224,7 @@ impl<R, G, D> LockClient<R, G, D> {
     pub(super) fn expire_leases(&mut self, now: Timestamp) -> Option<Timestamp> {
         while self.leases.first()?.0 <= now {
             let (_, lock_id) = self.leases.pop_first()?;
-            self.expire(&lock_id, "its lease expired");
+            self.expire(&lock_id, lease_end::EXPIRED);
         }
         self.leases.first().map(|(until, _)| *until)
     }

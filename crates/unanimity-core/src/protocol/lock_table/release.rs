@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::queue::Waiter;
 use super::registry::Slot;
 use super::{Effect, LockTable, Rule, State, Timer};
-use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, WaitId};
+use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, WaitId, lease_end};
 use crate::model::time::Timestamp;
 use crate::protocol::claim::covers;
 
@@ -192,7 +192,7 @@ impl LockTable {
         effects.push(Effect::Lost {
             lock_id: LockId::new(&queue.name, holder.mode, token),
             requester: self.requesters[holder.requester].name.clone(),
-            reason: "its lease expired without being renewed".to_owned(),
+            reason: lease_end::NOT_RENEWED.to_owned(),
         });
         self.record(Rule::LeaseEnded, State::Held);
         self.remove_holder(at, token);

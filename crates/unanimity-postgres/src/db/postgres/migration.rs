@@ -108,7 +108,7 @@ async fn apply_one(
     change: &Change,
     deadline: Instant,
 ) -> Result<bool, DbError> {
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     let there = format!("SELECT {}", change.is_applied);
     if client.is_true(&there).await.map_err(failed)? {
         return Ok(false);
@@ -274,7 +274,7 @@ pub async fn create_event_tables(client: &Client, label: &str) -> Result<bool, D
     }
     let sql = "SELECT coalesce(has_table_privilege(to_regclass('coordination_events'), 'SELECT'), \
                false)";
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     client.is_true(sql).await.map_err(failed)
 }
 
@@ -317,7 +317,7 @@ pub async fn create_run_tables(
                AND has_table_privilege(t.oid, 'INSERT') \
                AND t.oid IN (to_regclass('workflow_runs'), to_regclass('workflow_records'), \
                to_regclass('workflow_labels'))";
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     client.is_true(sql).await.map_err(failed)
 }
 
@@ -352,7 +352,7 @@ pub async fn has_journal(client: &Client, label: &str) -> Result<bool, DbError> 
 /// conflicting tables from another program.
 pub async fn migrate_journal(client: &Client, label: &str) -> Result<(), DbError> {
     if check(client, label, &JOURNAL).await?.is_none() {
-        let failed = |error: ServerError| open_error(label, &error.message);
+        let failed = |error: ServerError| server_error(label, error);
         // Keep other processes from creating or replacing tables while they are examined.
         let locked = lock_schemas(client, &[&LOCKS, &JOURNAL]).await.map_err(failed)?;
         let rows = locked.rows(CONFLICTING_TABLES, &[]).await.map_err(failed)?;
@@ -404,7 +404,7 @@ impl PendingAddition {
             self.state = if self.state == Added::Later {
                 add(client, label, self.addition).await?
             } else {
-                let failed = |error: ServerError| open_error(label, &error.message);
+                let failed = |error: ServerError| server_error(label, error);
                 let is_applied = is_applied(client, self.addition).await.map_err(failed)?;
                 if is_applied { Added::Yes } else { Added::Refused }
             };
@@ -416,7 +416,7 @@ impl PendingAddition {
 /// Applies an addition, unless its tables are locked or owned by another role. In that case, logs
 /// who can apply it and what services lack until then.
 pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Added, DbError> {
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     if is_applied(client, addition).await.map_err(failed)? {
         return Ok(Added::Yes);
     }
@@ -481,7 +481,7 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
         check_second_set(client, label, table).await?;
         return warn_if_in_later_schema(client, label, table).await;
     }
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     let client = &lock_schemas(client, &[schema]).await.map_err(failed)?;
     // Check again under the lock, because another process may have migrated first.
     let found = check(client, label, schema).await?;
@@ -495,7 +495,7 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
             tracing::warn!(server = label, "{reason}");
         }
         let dropped = design_tables::drop_unused(client, table).await;
-        dropped.map_err(|error| open_error(label, &error.message))?;
+        dropped.map_err(|error| server_error(label, error))?;
         // A publication rejects the update of a table without a key.
         let create = format!(
             "CREATE TABLE {table} (version integer PRIMARY KEY); INSERT INTO {table} VALUES (0)"
@@ -532,7 +532,7 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
          AND relnamespace <> (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"
     );
     let found = client.rows(&sql, &[]).await;
-    for row in found.map_err(|error| open_error(label, &error.message))? {
+    for row in found.map_err(|error| server_error(label, error))? {
         let used: &str = row.get(0);
         let first: &str = row.get(1);
         tracing::warn!(
@@ -563,7 +563,7 @@ async fn earlier_table(client: &Client, table: &str) -> Result<Option<String>, S
 /// client must be in a transaction.
 async fn check_inherited_path(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
     let Some(path) = &client.link.facts.inherited_path else { return Ok(()) };
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     client.rows("SELECT set_config('search_path', $1, true)", &[path]).await.map_err(failed)?;
     let there = format!("SELECT to_regclass('{table}') IS NOT NULL");
     if client.is_true(&there).await.map_err(failed)? {
@@ -579,7 +579,7 @@ async fn check_second_set(client: &Client, label: &str, table: &str) -> Result<(
     let Some(path) = &client.link.facts.inherited_path else { return Ok(()) };
     let sql = hidden_tables_sql("$1", table);
     let found = client.rows(&sql, &[path]).await;
-    let rows = found.map_err(|error| open_error(label, &error.message))?;
+    let rows = found.map_err(|error| server_error(label, error))?;
     let Some(row) = rows.first().filter(|row| row.get::<_, bool>(1)) else { return Ok(()) };
     let (reason, is_chosen) = (describe_hidden_table(table, path), row.get::<_, bool>(2));
     if table == JOURNAL.version_table && !is_chosen {
@@ -592,7 +592,7 @@ async fn check_second_set(client: &Client, label: &str, table: &str) -> Result<(
 /// Rejects a new database whose encoding cannot represent all of Unicode. A single unsupported name
 /// would fail everything else written in the same statement.
 async fn check_encoding(client: &Client, label: &str) -> Result<(), DbError> {
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     let Some(row) = client.rows(NARROW_ENCODING, &[]).await.map_err(failed)?.pop() else {
         return Ok(());
     };
@@ -606,7 +606,7 @@ async fn check_encoding(client: &Client, label: &str) -> Result<(), DbError> {
 
 /// The schema version, or `None` if the tables do not exist.
 async fn check(client: &Client, label: &str, schema: &Schema) -> Result<Option<usize>, DbError> {
-    let failed = |error: ServerError| open_error(label, &error.message);
+    let failed = |error: ServerError| server_error(label, error);
     let table = schema.version_table;
     let there = format!("SELECT to_regclass('{table}') IS NOT NULL");
     if !client.is_true(&there).await.map_err(failed)? {
@@ -633,8 +633,12 @@ async fn run(client: &Client, label: &str, text: &str) -> Result<(), DbError> {
              to the dsn's user, or use an empty schema",
             error.message
         );
-        open_error(label, &reason)
+        server_error(label, ServerError { message: reason, ..error })
     })
+}
+
+fn server_error(label: &str, error: ServerError) -> DbError {
+    DbError::Server { path: label.to_owned(), reason: error.message, sqlstate: error.code }
 }
 
 fn open_error(label: &str, reason: &str) -> DbError {

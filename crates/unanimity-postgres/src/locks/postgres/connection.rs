@@ -27,11 +27,16 @@ const RAISE_TOKENS: &str = "DO $$ \
          END IF; \
      END $$";
 
+/// The SQLSTATE for a missing privilege.
+pub(super) const DENIED: &str = "42501";
+
 pub(super) enum QueryError {
     /// The connection or the server failed. A retry may succeed.
     Unavailable(String),
     /// The server rejected the user. Retrying will not help.
     Refused(String),
+    /// The user lacks a privilege. Retrying will not help either.
+    Denied(String),
     /// The statement's lock session has expired.
     SessionEnded,
 }
@@ -40,6 +45,7 @@ impl From<ServerError> for QueryError {
     fn from(error: ServerError) -> Self {
         match error.code.as_str() {
             "UL001" => Self::SessionEnded,
+            DENIED => Self::Denied(error.to_string()),
             _ if error.is_refusal => Self::Refused(error.to_string()),
             _ => Self::Unavailable(error.to_string()),
         }
@@ -81,7 +87,7 @@ fn options(inner: &Inner) -> ConnectionOptions {
 }
 
 async fn raise_tokens(connection: &Connection) {
-    if let Err(QueryError::Refused(why) | QueryError::Unavailable(why)) =
+    if let Err(QueryError::Refused(why) | QueryError::Denied(why) | QueryError::Unavailable(why)) =
         connection.batch_execute(RAISE_TOKENS).await
     {
         tracing::warn!(

@@ -374,6 +374,10 @@ impl LockManager for PostgresLockManager {
         self.query(QueryKind::Graph(reply), None);
     }
 
+    fn was_denied(&self) -> bool {
+        self.inner.was_denied.load(Ordering::Relaxed)
+    }
+
     fn deadlocks(&self) -> Vec<Deadlock> {
         self.inner.state().client.deadlocks()
     }

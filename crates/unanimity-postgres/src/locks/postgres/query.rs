@@ -204,7 +204,9 @@ pub async fn read_tables(server: &Server) -> Result<LockTables, LockError> {
         connection.query(&format!("{CLAIMS} true {ORDER}"), &[]).await
     };
     let rows = read.await.map_err(|error| match error {
-        QueryError::Unavailable(message) | QueryError::Refused(message) => {
+        QueryError::Unavailable(message)
+        | QueryError::Refused(message)
+        | QueryError::Denied(message) => {
             LockError::Unavailable { server: server.label.clone(), message }
         }
         QueryError::SessionEnded => LockError::Closed,

@@ -17,7 +17,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio_postgres::Row;
 
 use super::command::{micros, timestamp, wait_number};
-use super::connection::{Connection, QueryError, Session, connect_to_listen};
+use super::connection::{Connection, DENIED, QueryError, Session, connect_to_listen};
 use super::heartbeat;
 use super::shared::{Inner, State};
 use crate::base::sync::lock;
@@ -28,6 +28,7 @@ use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
 use crate::locks::{LockId, RequesterId, WaitId};
+use crate::model::lock::lease_end;
 use crate::protocol::lock_client::{Command, EndReason, Stage, Standing};
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -128,9 +129,12 @@ async fn set_up(
 ) -> Result<(), QueryError> {
     let answer = migrate(&connection.client, &inner.server.label).await;
     answer.map_err(|error: DbError| {
-        let (text, is_lost) =
-            (error.to_string(), error.is_disconnect() || connection.client.is_closed());
-        if is_lost { QueryError::Unavailable(text) } else { QueryError::Refused(text) }
+        let is_lost = error.is_disconnect() || connection.client.is_closed();
+        match error.sqlstate() {
+            DENIED => QueryError::Denied(error.to_string()),
+            _ if is_lost => QueryError::Unavailable(error.to_string()),
+            _ => QueryError::Refused(error.to_string()),
+        }
     })?;
     let space = token_space(connection).await?;
     *lock(&inner.token_space) = Some(space.into());
@@ -285,7 +289,7 @@ impl KnownState {
     ) {
         for lock_id in self.held.difference(locks) {
             if client.standing(lock_id) == Some(Standing::Held) {
-                client.lose(lock_id, "it was released by another process, or its lease expired");
+                client.lose(lock_id, lease_end::GONE);
             }
         }
         for number in self.waiting.iter().filter(|number| !waits.contains(number)) {

@@ -60,6 +60,8 @@ pub(super) struct Inner {
     pub(super) has_functions: AtomicBool,
     /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
     pub(super) has_orphaned: AtomicBool,
+    /// Whether the latest failure was a missing privilege.
+    pub(super) was_denied: AtomicBool,
     pub(super) token_space: Mutex<Option<Arc<str>>>,
 }
 
@@ -86,6 +88,7 @@ impl Inner {
             is_sweep_requested: AtomicBool::new(false),
             has_functions: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
+            was_denied: AtomicBool::new(false),
             token_space: Mutex::default(),
         })
     }
@@ -215,6 +218,7 @@ impl Inner {
 
     /// Records why a statement failed. `session` is the session that the statement used, if any.
     pub(super) fn connection_failed(&self, error: QueryError, session: Option<i64>) {
+        self.was_denied.store(matches!(error, QueryError::Denied(_)), Ordering::Relaxed);
         let message = match error {
             QueryError::SessionEnded => {
                 return session.into_iter().for_each(|id| self.lose_session(id, SESSION_EXPIRED));
@@ -223,7 +227,7 @@ impl Inner {
                 self.state().client.last_error = Some(message);
                 return;
             }
-            QueryError::Refused(message) => message,
+            QueryError::Refused(message) | QueryError::Denied(message) => message,
         };
         self.step(|state| {
             state.client.last_error = Some(message);
