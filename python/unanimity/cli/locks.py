@@ -14,7 +14,7 @@ from pathlib import Path
 from .._backends.locks.managers import PostgresLockManager, ZooKeeperLockManager
 from .._backends.locks.native import NativeLockManager
 from .._coordination.builders import is_shared
-from .._exceptions import JournalError
+from .._exceptions import JournalError, LockError
 from .._operate.control.locks import NO_JOURNAL, Locks
 from .journal import open_deployment
 from .output import UsageError, print_json, report, warn
@@ -54,8 +54,12 @@ def _of_services(arguments: Namespace) -> Locks:
     why = "no running service on this machine is responding"
     try:
         with open_deployment(arguments) as deployment:
-            if deployment.responding():
-                return deployment.locks()
+            if deployment.services():
+                locks = deployment.locks()
+                # A service that is hung may be the one that has the deadlock.
+                if failure := locks.failure or "; ".join(deployment.probe_errors()):
+                    raise LockError(failure)
+                return locks
     except JournalError as error:
         why = str(error)
     raise UsageError(

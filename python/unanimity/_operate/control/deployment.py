@@ -116,7 +116,7 @@ class Deployment:
         if is_indirect and self.services():
             return next(iter(self.services().values()))
         if self.journal is None:
-            why = "; ".join(it for it in self._probed.values() if it)
+            why = "; ".join(self.probe_errors())
             why = why or f"none is running as this user in {', '.join(self.node_folders)}"
             raise JournalError(
                 f"a journal in a cluster is read through a service on this machine, but {why}",
@@ -140,6 +140,10 @@ class Deployment:
     def responding(self) -> dict[str, Service]:
         """Return the services that can read their journal quickly."""
         return {id: it for id, it in self._listening.items() if self._probed[id] is None}
+
+    def probe_errors(self) -> list[str]:
+        """Return why each of the other services on this machine is not responding."""
+        return [it for it in self._probed.values() if it]
 
     @cached_property
     def _listening(self) -> dict[str, Service]:

@@ -6,10 +6,10 @@ Invariant: a result that may be incomplete has a note that says why.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from sys import maxsize
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from ..._backends.locks import LockInfo
 from ..._backends.locks.managers import PostgresLockManager
@@ -18,11 +18,12 @@ from ..._backends.locks.services import ServiceRecord, holders_in, note_of_unlis
 from ..._backends.locks.views import LockTable, WaitGraph
 from ..._coordination.builders import is_shared, lock_manager_of
 from ..._engine import read_postgres_locks
-from ..._exceptions import JournalError, LockError, UnanimityError
+from ..._exceptions import InvalidRequest, JournalError, LockError, UnanimityError
 
 if TYPE_CHECKING:
     from .deployment import Deployment, Service
 
+_Answer = TypeVar("_Answer")
 _NO_SERVICE = (
     "waiters and locks outside transactions may be missing, because no service on this machine is "
     "responding"
@@ -41,6 +42,8 @@ class Locks:
     waits: dict[str, list[str]]
     note: str | None = None
     processes: dict[str, str] = field(default_factory=dict)
+    failure: str | None = None
+    """Why a service that was asked has not reported its waiters."""
 
     def table(self, resource_id: str | None = None) -> LockTable:
         """Return the holders and the waiters, or only those of one resource."""
@@ -75,7 +78,7 @@ def read_locks(deployment: Deployment, server: NativeLockManager | None) -> Lock
         # Every service of a cluster knows all of its locks.
         silent = {} if deployment.journal is None else deployment.service_processes()
         known = {*readable, *services, *(it.instance for it in records if it.kind == "raft")}
-        if silent.keys() - known:
+        if found.note or silent.keys() - known:
             return _merged([found, Locks(reader.locks(), {}, _SILENT)])
         return found
     database = deployment.database
@@ -112,15 +115,26 @@ def _on_server(deployment: Deployment, server: NativeLockManager) -> Locks:
 
 
 def _of_service(service: Service) -> Locks:
+    """Ask for both parts, because a custom manager may be able to report only one of them."""
     try:
-        found, infos = service.waits(), service.locks()
+        waits, failure = _if_supported(service.waits)
+        infos, error = _if_supported(service.locks)
     except LockError:
         raise
-    except UnanimityError as error:
-        # The service has just exited, or its manager cannot list locks.
-        return Locks([], {}, str(error))
+    except UnanimityError as raised:
+        # The service has just exited, or its event loop is blocked.
+        return Locks([], {}, str(raised), failure=str(raised))
     # Earlier releases report only the waits.
-    return Locks(infos, found["waits"], found.get("note"), found.get("processes", {}))
+    found = waits or {"waits": {}}
+    note = error or failure or found.get("note")
+    return Locks(infos or [], found["waits"], note, found.get("processes", {}), failure)
+
+
+def _if_supported(query: Callable[[], _Answer]) -> tuple[_Answer | None, str | None]:
+    try:
+        return query(), None
+    except InvalidRequest as error:
+        return None, str(error)
 
 
 def _in_postgres(dsn: str) -> Locks:
@@ -144,5 +158,6 @@ def _merged(sources: Iterable[Locks]) -> Locks:
             source.waits | found.waits,
             found.note or source.note,
             source.processes | found.processes,
+            found.failure or source.failure,
         )
     return found
