@@ -239,7 +239,7 @@ th { text-align: left; font-weight: 500; color: var(--soft); font-size: .84rem;
   white-space: nowrap; padding: .3rem 1rem .35rem 0; }
 td { padding: .5rem 1rem .5rem 0; border-top: 1px solid var(--line); vertical-align: top;
   overflow-wrap: anywhere; min-width: 4.5rem; max-width: 30rem; }
-td time, .number { white-space: nowrap; }
+td time, td[data-name=duration], .number { white-space: nowrap; }
 dl { display: grid; grid-template-columns: minmax(7rem, max-content) 1fr; gap: .35rem 1.2rem;
   margin: 0; }
 dt { color: var(--soft); }
