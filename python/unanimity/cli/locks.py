@@ -25,7 +25,11 @@ def locks_verb(arguments: Namespace) -> int:
     """List lock holders and waiters. Returns 1 if the given resource has none."""
     if (locks := _on_server(arguments)) is None:
         with open_deployment(arguments) as deployment:
-            locks = deployment.locks()
+            try:
+                locks = deployment.locks()
+            except LockError as error:
+                # The journal still has the locks of the open coordinations.
+                locks = Locks(deployment.reader.locks(), {}, str(error))
     wanted = arguments.resource
     table = locks.table(wanted)
     empty = "no locks are held" if wanted is None else f"no lock is held on {wanted}"

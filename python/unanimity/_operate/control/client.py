@@ -168,7 +168,6 @@ class ServiceClient:
     draft_diff = _remote(ServiceReader.draft_diff)
     decide_draft = _remote(ServiceReader.decide_draft)
     revert_draft = _remote(ServiceReader.revert_draft)
-    waits = _remote(ServiceReader.waits)
     nodes = _remote(ServiceReader.nodes)
 
     def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
@@ -179,6 +178,10 @@ class ServiceClient:
             lambda: self._call("cancel_work", _QUICK_RESPONSE_SECONDS, key=key),
             report,
         )
+
+    def waits(self) -> dict[str, Any]:
+        """Return the wait-for graph. It is needed in incidents, when a service may hang."""
+        return dict(self._call("waits", 3 * _QUICK_RESPONSE_SECONDS))
 
     def probe(self) -> None:
         """Raise an error unless the service can read its journal quickly."""
