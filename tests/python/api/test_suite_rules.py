@@ -215,6 +215,8 @@ _NEVER_CONNECTED = {
     *("test_config.py", "test_config_cli.py", "test_config_sources.py", "test_metrics_server.py"),
     *("test_containers_page.py", "test_operations_page.py", "test_service_pages.py"),
     *("test_event_bus_rabbitmq.py", "test_masking_forms.py"),
+    # It connects only within network namespaces of its own.
+    "test_raft_addresses.py",
 }
 
 
