@@ -7,6 +7,7 @@
 //! operation's failure is in the journal.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
@@ -42,6 +43,9 @@ const BUSY: [&str; 4] = [
 
 /// The code of a compensation that an operator has abandoned under version 0.4.0.
 const ABANDONED: &str = "transaction.resolved";
+
+/// An older saga may have a new owner, so its outcome goes to every process.
+const ADDRESSED_FOR: Duration = Duration::from_secs(2);
 
 /// A slip that this process is handling, with the reply that acknowledges it on the bus.
 struct Hop {
@@ -195,7 +199,10 @@ impl Core {
     }
 
     /// Publishes the next message, then acknowledges the slip.
-    fn forward(self: &Arc<Self>, hop: Hop, next: Next, emitted: Option<BusEvent>) {
+    fn forward(self: &Arc<Self>, mut hop: Hop, next: Next, emitted: Option<BusEvent>) {
+        if hop.slip.began_at.is_none_or(|at| self.clock.now() > at + ADDRESSED_FOR) {
+            hop.slip.reply_to = None;
+        }
         let following = match hop.slip.event_for(&next, &hop.route) {
             Ok(event) => event,
             Err(message) => return hop.reply.send(failed(message)),

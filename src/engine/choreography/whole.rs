@@ -212,7 +212,7 @@ impl Core {
         self.ports.event_bus.as_ref().is_some_and(|bus| bus.is_on_demand())
     }
 
-    /// Skips the next hop, whose store no process has. A step fails; a compensation is omitted.
+    /// Fails the next step, whose store no process has. A compensation is never skipped.
     async fn skip_hop(
         &self,
         (saga, began_at): (Arc<CoordinationRequest>, Timestamp),
@@ -240,7 +240,13 @@ impl Core {
         if self.runs_hops_of(store) {
             return Err(reject(NOT_WAITING));
         }
-        if slip.work == Work::Execute && decision == Decision::Commit {
+        if slip.work == Work::Compensate {
+            return Err(reject(&format!(
+                "it is already aborting, and is waiting for the compensation on store '{store}'; \
+                 check that a service with that store is running"
+            )));
+        }
+        if decision == Decision::Commit {
             return Err(reject(&format!(
                 "its step on store '{store}' has not started; start a service with that store, or \
                  resolve the saga as ABORT to compensate the earlier steps"

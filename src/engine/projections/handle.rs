@@ -205,7 +205,7 @@ impl Core {
                 implement apply_event() on the store, and start a service that uses it";
             return Err(refused(reason.to_owned()));
         };
-        self.signals.appended.notify_waiters();
+        self.signals.wake_all();
         loop {
             let moved = self.signals.moved.notified();
             tokio::pin!(moved);
@@ -246,7 +246,7 @@ impl Core {
         let Some(row) = rows.into_iter().find(matches) else { return Ok(false) };
         let restarted =
             answer_of(|reply| streams.restart_projection(row.store, None, reply)).await?;
-        self.signals.appended.notify_waiters();
+        self.signals.wake_all();
         Ok(restarted.is_some())
     }
 }

@@ -1,0 +1,77 @@
+"""A choreographed saga whose stores are in different services on one journal."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    InvalidRequest,
+    OperationResult,
+)
+from waiting import until
+
+
+class Store:
+    compensable_operations = ("do",)
+
+    def __init__(self, name, log):
+        self.store_name, self.log, self.is_open = name, log, asyncio.Event()
+        self.is_open.set()
+
+    async def execute_operation(self, request):
+        self.log.append(f"do {self.store_name}")
+        await self.is_open.wait()
+        return OperationResult(self.store_name, "SUCCESS")
+
+    async def compensate_operation(self, request):
+        self.log.append(f"undo {self.store_name}")
+        return OperationResult(self.store_name, "SUCCESS")
+
+
+def service_with(store, tmp_path):
+    config = {"timeouts": {"drain_seconds": 0}}
+    return CoordinationService({store.store_name: store}, journal=tmp_path / "j.db", config=config)
+
+
+def saga(*stores):
+    operations = [{"store": it, "type": "do", "compensation": True} for it in stores]
+    return CoordinationRequest("s1", CoordinationType.SAGA_CHOREOGRAPHY, [*stores], operations, 3)
+
+
+async def test_an_operator_cannot_skip_the_compensation_of_another_service(tmp_path):
+    log = []
+
+    async def has_paid():
+        return [it.state for it in (await service.describe("s1")).steps][1:2] == ["completed"]
+
+    async with service_with(Store("stock", log), tmp_path) as service:
+        async with service_with(Store("pay", log), tmp_path):
+            await service.coordinate_transaction(saga("stock", "pay", "misspelled"))
+            await until(has_paid)
+        await service.resolve("s1", "abort", "misspelled")
+        with pytest.raises(InvalidRequest, match="waiting for the compensation on store 'pay'"):
+            await service.resolve("s1", "abort", "again")
+        async with service_with(Store("pay", log), tmp_path):
+            assert (await service.wait_for("s1")).final_state.value == "aborted"
+    assert log == ["do stock", "do pay", "undo pay", "undo stock"]
+
+
+async def test_the_outcome_reaches_the_service_that_has_adopted_the_saga(tmp_path):
+    log = []
+    pay = Store("pay", log)
+    pay.is_open.clear()
+    async with service_with(pay, tmp_path) as heir:
+        async with service_with(Store("stock", log), tmp_path) as owner:
+            await owner.coordinate_transaction(saga("stock", "pay"))
+            await until(lambda: "do pay" in log)
+        pay.is_open.set()
+
+        async def is_committed():
+            return (await heir.describe("s1")).state.value == "committed"
+
+        await until(is_committed)
