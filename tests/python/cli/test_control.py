@@ -417,7 +417,7 @@ def test_a_cluster_journal_is_inspected_and_repaired_through_its_service(
             checks = {finding["check"]: finding["severity"] for finding in findings}
             # The service reports the certificates that earlier tests have used in this process.
             checks.pop("certificate", None)
-            assert (code, checks) == (1, {"open work": "bad", "quorum": "ok"})
+            assert (code, checks) == (1, {"open work": "bad", "node": "ok", "quorum": "ok"})
             assert await told("redrive-all", "--dry-run", *place) == (
                 0,
                 outcome(now=1, dry_run=True),
