@@ -100,7 +100,12 @@ impl Core {
             let evidence = self.evidence(&id, None).await;
             let Ok(notes) = self.update_notes(NoteChange::default()).await else { return true };
             let freed = notes.freed.filter(|_| !needs_clearing(request));
-            let is_kept = |it: &Marker| it.owner(None, freed) != Owner::Removed;
+            // No removal frees a listed commit, because the journal did not have it to remove.
+            let lost = self.rewind.lost();
+            let is_listed = |at| self.witnesses().any(|(store, _)| lost.has(&id, at, store));
+            let is_kept = |it: &Marker| {
+                it.attempt.is_some_and(is_listed) || it.owner(None, freed) != Owner::Removed
+            };
             if evidence.is_incomplete
                 || evidence.markers.iter().any(is_kept)
                 || notes.held.contains_key(&id)

@@ -16,8 +16,9 @@ use super::PATIENCE;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::engine::core::Core;
-use crate::journal::{JournalError, NoteChange};
+use crate::journal::{HistoryFilter, JournalError, NoteChange};
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::outcome::Decision;
 use crate::model::time::Timestamp;
 use crate::participants::markers::{Attempt, Marker, Markers};
 use crate::protocol::rewind::{LostCommits, Notes, Owner};
@@ -101,8 +102,17 @@ impl Core {
         let _turn = self.rewind.surveying.lock().await;
         let mut notes = self.update_notes(NoteChange::default()).await?;
         if notes.freed.is_none() {
-            // A journal that was moved here has no notes, but its stores may have older markers.
-            notes = self.update_notes(NoteChange::default().freed(&notes, started)).await?;
+            // The journal was moved here, or is an earlier release's. It may also be a backup of
+            // one, so the markers that follow its last coordination still count.
+            let filter = HistoryFilter {
+                until: Some(started),
+                outline: true,
+                limit: 1,
+                ..HistoryFilter::default()
+            };
+            let last = answer_of(|reply| self.ports.journal.history(filter, reply)).await?;
+            let through = last.first().map_or(started, |it| it.created_at);
+            notes = self.update_notes(NoteChange::default().freed(&notes, through)).await?;
         }
         let search = async |(name, markers)| (name, self.search(name, markers, patience).await);
         let results = join_all(self.witnesses().map(search)).await;
@@ -195,6 +205,14 @@ impl Core {
         let recorded: HashMap<_, _> =
             found.iter().map(|it| (&it.request.id, Attempt::of(it.created_at))).collect();
         markers.retain(|it| it.owner(recorded.get(&it.id).copied(), freed) == Owner::Lost);
+        // One in a thousand of an earlier release's times in PostgreSQL looks like an attempt.
+        for stored in found.iter().filter(|it| it.request.stores.contains(store)) {
+            let is_own = |it: &Marker| match stored.decision {
+                Some(decision) => decision == Decision::Commit,
+                None => it.at > stored.created_at,
+            };
+            markers.retain(|it| it.id != stored.request.id || !is_own(it));
+        }
         Ok(markers)
     }
 
