@@ -150,6 +150,22 @@ async def test_a_lost_commit_is_reported_and_not_repeated(site, shop):
 
 
 @every_shop
+async def test_the_removal_of_later_work_frees_no_lost_commit(site, shop):
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "kept")
+        await site.back_up()
+        await shop.pay(service, "lost")
+    await site.restore()
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "later")
+    assert (await site.command("gc", "--older-than", "0s"))["removed"] == 2
+    async with site.service({"shop": shop.store()}) as service:
+        with pytest.raises(TransactionAborted) as raised:
+            await shop.pay(service, "lost")
+        assert raised.value.code == COMMITTED_BEFORE
+
+
+@every_shop
 async def test_a_removal_without_stores_frees_the_id_and_raises_no_alarm(site, shop):
     async with site.service({"shop": shop.store()}) as service:
         for _ in range(3):
