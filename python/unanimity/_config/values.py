@@ -43,13 +43,15 @@ def value_of(key: Key, node: Node, environment: dict[str, str]) -> Any:
         value = node.spelling
     else:
         value = node.value
-    return _checked(key, _converted(key, value), can_show=text is None)
+    if text is not None or node.spelling is not None:
+        value = _converted(key, value)
+    elif key.path == "node_id" and type(value) is int:
+        value = str(value)
+    return _checked(key, value, can_show=text is None)
 
 
 def _converted(key: Key, value: Any) -> Any:
     """Convert a value that is written as YAML 1.1 allows, or in quotes, to its key's type."""
-    if key.path == "node_id" and type(value) is int:
-        return str(value)
     if isinstance(value, str) and key.kind.type == "boolean":
         return BOOLEANS.get(value.strip().lower(), value)
     if isinstance(value, str) and key.kind.type in ("integer", "number"):

@@ -77,10 +77,10 @@ coordination_service:
   timeouts: {drain_seconds: '2.5'}
   monitoring: {alerts: {enabled: "false"}}
 """
-    loaded = CoordinationConfig.from_mapping(yaml.safe_load(text), environment={})
-    for config in (read(tmp_path, text), loaded):
-        assert (config.node_id, config.performance.batch_size) == ("3", 1000)
-        assert (config.timeouts.drain_seconds, config.monitoring.alerts.enabled) == (2.5, False)
+    config = read(tmp_path, text)
+    assert (config.node_id, config.performance.batch_size) == ("3", 1000)
+    assert (config.timeouts.drain_seconds, config.monitoring.alerts.enabled) == (2.5, False)
+    assert CoordinationConfig.from_mapping({"node_id": 3}, environment={}).node_id == "3"
 
 
 def test_the_sections_of_the_application_are_left_alone(tmp_path):
