@@ -69,6 +69,11 @@ async def test_the_outcome_reaches_the_service_that_has_adopted_the_saga(tmp_pat
         async with service_with(Store("stock", log), tmp_path) as owner:
             await owner.coordinate_transaction(saga("stock", "pay"))
             await until(lambda: "do pay" in log)
+
+        async def is_adopted():
+            return "s1" in await heir.list_active_coordinations()
+
+        await until(is_adopted)
         pay.is_open.set()
 
         async def is_committed():

@@ -28,7 +28,8 @@ async def respond_if_lost(executor: CallExecutor, task: Task, error: Exception) 
     repeat = await _repeat(internals, task) if has_met else None
     id = task.id if repeat is None else repeat.coordination_id
     stores = await internals.call_engine(Coordinator.stores_that_committed, id, has_met)
-    if not (has_met or stores):
+    if not stores:
+        # No marker shows a lost commit, so the error is the workflow's to handle.
         return False
     obstacle = _obstacle(repeat, stores, error)
     if obstacle is None and task.is_redriven:
