@@ -48,6 +48,7 @@ use super::projections::Signals;
 use super::recovery::adoption::LaterAdoptions;
 use super::recovery::followers::Follower;
 use super::rewind::Rewind;
+use super::stepping_aside::Reachability;
 use super::stores::decision_copies::RETRIES_MAX;
 use super::stores::late_stores::LateStores;
 use super::stores::pauses::Pauses;
@@ -167,6 +168,7 @@ pub(crate) struct Core {
     pub(crate) deadlocks: AtomicU64,
     pub(crate) journal_health: Arc<JournalHealth>,
     pub(crate) dependencies: Dependencies,
+    pub(crate) reachability: Reachability,
     /// Limits the decisions that are waiting to be copied to the consensus service.
     pub(crate) copy_retries: Arc<Semaphore>,
     pub(crate) read_marks: ReadMarks,
@@ -206,6 +208,7 @@ impl Core {
             deadlocks: AtomicU64::new(0),
             journal_health: Arc::default(),
             dependencies: Dependencies::default(),
+            reachability: Reachability::default(),
             copy_retries: Arc::new(Semaphore::new(RETRIES_MAX)),
             read_marks: ReadMarks::default(),
             pauses: Pauses::default(),

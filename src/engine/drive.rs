@@ -33,6 +33,7 @@ use super::recovery::handover::{Handover, OwnerReads};
 use super::recovery::orphans::Orphans;
 use super::recovery::reports::Reports;
 use super::retention::{MarkerCleanup, Markers};
+use super::stepping_aside::Aside;
 use super::stores::outages::Outages;
 use super::stores::whole_reads::EndedHere;
 use super::table::{Entry, PendingRecord, SlotKey, Table};
@@ -77,6 +78,7 @@ pub(crate) struct EngineState {
     pub(crate) left_behind: LeftBehind,
     pub(crate) held_back: HeldBack,
     pub(crate) handover: Handover,
+    pub(crate) aside: Aside,
     pub(crate) owner_reads: OwnerReads,
     pub(crate) ended_here: EndedHere,
     pub(crate) orphans: Orphans,
@@ -431,6 +433,7 @@ impl EngineState {
     }
 
     fn journal_answered(&mut self, core: &Core, key: SlotKey, answer: Answer) {
+        let Some(answer) = self.aside.paused.filter(key, answer) else { return };
         let is_beginning = |entry: &Entry| entry.standing == Standing::Beginning;
         if matches!(answer, Answer::Recorded) && self.table.get(key).is_some_and(is_beginning) {
             // The record is still pending, so no store has been called.
@@ -525,6 +528,7 @@ impl EngineState {
         self.probe_steps(core);
         self.bypass_parked(core);
         self.offer_held(core);
+        self.watch_dependencies(core);
         self.release_idle_work(core);
         self.read_owners(core);
         self.followers.query(core);

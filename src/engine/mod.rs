@@ -36,6 +36,7 @@ mod recovery;
 mod retention;
 pub mod rewind;
 mod shutdown;
+mod stepping_aside;
 pub mod stores;
 mod table;
 mod visibility;

@@ -27,6 +27,8 @@ pub enum Bug {
     OvertakesReplaced,
     /// A process keeps a prepare that arrived after its abort, and blocks the new owner forever.
     KeepsLatePrepare,
+    /// A service that steps aside frees its locks instead of orphaning them.
+    FreesLocksWhenAside,
 }
 
 thread_local! {

@@ -134,6 +134,9 @@ def _met_by_calls(service: Any, coordinator: Coordinator) -> list[Problem]:
         found.append(Problem("journal", "the journal", why, True))
     found += [Problem("store", name, why, True) for name, why in coordinator.late_stores()]
     part: Any
+    for part, silence, prevents_work in coordinator.unreachable():
+        name = "the journal" if part == "journal" else name_of(part, getattr(service, part))
+        found.append(Problem(part, name, silence, prevents_work))
     for part, error in coordinator.dependencies():
         if error:
             found.append(Problem(part, name_of(part, getattr(service, part)), error))

@@ -230,6 +230,9 @@ impl EngineState {
         entry.locks.first_started = self.first_starts.of(&request.id);
         entry.waiters.push(waiter);
         let key = self.table.insert(entry);
+        if self.holds_request(core, key) {
+            return;
+        }
         if needs_locks && self.permits.admits() {
             self.start_locking(core, key);
         } else {
@@ -349,7 +352,8 @@ impl EngineState {
         }
         let message = "timed out while waiting in the queue; no store was called; try again, or \
             raise max_concurrent_coordinations";
-        self.abort_queued(core, key, "transaction.aborted.queue", message.to_owned());
+        let message = core.aside_message(entry).unwrap_or_else(|| message.to_owned());
+        self.abort_queued(core, key, "transaction.aborted.queue", message);
     }
 
     /// Handles a journal that already has a begin record with this id, from another process or an

@@ -16,6 +16,7 @@
 mod hop;
 mod set_aside;
 mod slip;
+mod takers;
 mod whole;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,6 +66,7 @@ pub(crate) struct Subscriptions {
     reply_to: OnceLock<String>,
     ids: Mutex<Vec<SubscriptionId>>,
     first_slips: Mutex<FirstSlips>,
+    takers: takers::Takers,
 }
 
 /// Holds the first slips back until this process is subscribed to saga outcomes.
@@ -171,7 +173,8 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
         .filter(|(name, ..)| core.runs_hops_of(name))
         .map(|(name, ..)| {
             let kind = slip::kind_for(name);
-            subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))))
+            let handler = Arc::new(HopHandler(Weak::clone(&weak)));
+            core.subscriptions.takers.add(name, subscription(kind.clone(), Some(kind), handler))
         })
         .collect();
     if bus.has_partitions() && !hops.is_empty() {
@@ -219,6 +222,7 @@ async fn subscribe(core: Weak<Core>, bus: Arc<dyn EventBus>, request: SubscribeR
         match answer {
             Ok(id) => {
                 lock(&core.subscriptions.ids).push(id);
+                core.subscriptions.takers.subscribed(&request, id);
                 return true;
             }
             Err(EventBusError::Closed) => return false,

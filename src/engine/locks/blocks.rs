@@ -28,6 +28,7 @@ use crate::protocol::Effect;
 use crate::protocol::lock_block::{
     guards_in, is_guard, is_ticket, ordered_names, revocation, ticket_for,
 };
+use crate::protocol::stepping_aside::Dependency;
 
 use super::locking::release_grants;
 use crate::engine::Coordinator;
@@ -123,7 +124,9 @@ impl Entry {
         let Some(engine) = core.this.upgrade() else { return };
         core.ports.runtime.spawn_boxed(async move {
             while engine.revoke(vec![ticket.id.clone()]).await.is_err() {
-                if Core::running(&engine.this).is_none() {
+                let is_aside = engine.reachability.get().lacks(Dependency::Journal)
+                    && engine.ports.locks.as_ref().is_some_and(|it| it.orphans_on_request());
+                if is_aside || Core::running(&engine.this).is_none() {
                     engine.leave_behind(&ticket.id, &ticket.grants);
                     return engine.leave_behind(&id, &guards);
                 }

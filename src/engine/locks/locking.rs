@@ -311,6 +311,10 @@ impl EngineState {
                 let tokens = tokens_of(entry.machine.locks(), &grants);
                 let guards = std::mem::replace(&mut entry.locks.grants, grants);
                 entry.locks.grants.extend(guards);
+                if self.declines_locks(core, key) {
+                    return;
+                }
+                let Some(entry) = self.table.get_mut(key) else { return };
                 if entry.permit == Permit::Locking {
                     entry.locks.granted = Some(tokens);
                     self.finish_locking(core, key);

@@ -20,6 +20,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::workflow::level::Level;
 use crate::participants::SUBCLASS_IDENTITY;
 use crate::protocol::service_record::ServiceRecord;
+use crate::protocol::stepping_aside::{Dependency, can_relieve};
 
 use crate::engine::Coordinator;
 use crate::engine::core::{Core, Message, Submission};
@@ -40,6 +41,8 @@ pub(crate) struct Services(Mutex<Findings>);
 struct Findings {
     /// This service's record, as the journal has it.
     recorded: Option<ServiceRecord>,
+    /// The records of the other live services.
+    others: Vec<ServiceRecord>,
     /// The stores that another lock manager protects, each with the explanation.
     protected: BTreeMap<StoreName, String>,
     /// The other lock managers that have been logged.
@@ -53,6 +56,13 @@ impl Services {
     pub(crate) fn is_unreadable_for_others(&self, request: &CoordinationRequest) -> bool {
         request.operations.iter().any(|operation| operation.kind.is_empty())
             && lock(&self.0).level.is_some_and(|level| level < Level::UNTYPED_OPERATIONS)
+    }
+
+    /// Whether another service is healthy, and has these stores.
+    pub(crate) fn can_relieve(&self, stores: &[StoreName]) -> bool {
+        let findings = lock(&self.0);
+        let Some(own) = &findings.recorded else { return false };
+        findings.others.iter().any(|other| can_relieve(own, other, stores))
     }
 
     pub(crate) fn is_protected(&self, store: &StoreName) -> bool {
@@ -102,6 +112,7 @@ async fn watch(core: Weak<Core>) {
         let Some(core) = Core::running(&core) else { return };
         let Some(own) = core.own_record() else { return };
         let is_due = own.is_default && !own.stores.is_empty()
+            || !own.lacks.is_empty()
             || round.is_multiple_of(QUIET_INTERVALS)
             || lock(&core.services.0).recorded != Some(own);
         if is_due && let Err(error) = core.compare_services().await {
@@ -132,6 +143,7 @@ impl Core {
     fn own_record(&self) -> Option<ServiceRecord> {
         let mut own = self.ports.options.service.clone()?;
         own.space = self.ports.locks.as_ref()?.token_space().map(|space| space.to_string());
+        own.lacks = self.reachability.get().reported().map(|it| it.as_str().to_owned()).collect();
         for (name, created_at) in &mut own.stores {
             *created_at =
                 self.ports.store(name)?.created_at().filter(|at| *at != SUBCLASS_IDENTITY);
@@ -154,6 +166,8 @@ impl Core {
             entries.iter().filter_map(|entry| serde_json::from_str(&entry.record).ok()).collect();
         let mut findings = lock(&self.services.0);
         findings.recorded = records.iter().find(|it| it.id == own.id).cloned();
+        findings.others = records.iter().filter(|it| it.id != own.id).cloned().collect();
+        findings.others.iter().for_each(|other| self.note_half_broken(other));
         findings.protected.clear();
         for other in records.iter().filter(|it| own.has_other_locks_than(it)) {
             let why = own.describe_difference(other);
@@ -165,6 +179,18 @@ impl Core {
             }
         }
         Ok(records.iter().any(|other| !other.stores_protected_by(&own).is_empty()))
+    }
+
+    /// Lists a service that cannot reach a dependency, for operators on other machines.
+    fn note_half_broken(&self, other: &ServiceRecord) {
+        let subject = format!("the service in process {}", other.name);
+        let is_lacked = |it: &Dependency| other.lacks.iter().any(|name| name == it.as_str());
+        let Some(dependency) = Dependency::ALL.into_iter().find(is_lacked) else {
+            return self.waits.clear(&subject);
+        };
+        let cause = format!("it cannot reach {}", dependency.label());
+        let remedy = "restore its connection; until then, it leaves its work to healthy services";
+        self.waits.note(&subject, &cause, remedy, Duration::from_secs(QUIET_INTERVALS + 5));
     }
 
     /// Submits a request again after a new read, because the other service may have closed.

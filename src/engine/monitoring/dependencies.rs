@@ -41,6 +41,11 @@ impl Core {
         }
     }
 
+    /// Whether the latest request has found the lock manager unavailable, twice in a row.
+    pub(crate) fn has_lock_error(&self) -> bool {
+        self.dependencies.locks.get().is_some()
+    }
+
     /// Notes whether a call to the consensus service has led to a decision.
     pub(crate) fn note_consensus(&self, has_decision: bool) {
         let error = (!has_decision).then(|| "it is not accepting decisions".to_owned());

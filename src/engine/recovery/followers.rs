@@ -306,6 +306,12 @@ impl Followers {
         }
     }
 
+    /// The kept locks of each coordination that has any.
+    pub(crate) fn kept_locks(&self) -> impl Iterator<Item = (&CoordinationId, &[Grant])> {
+        let all = self.by_id.iter().map(|(id, followed)| (id, &followed.kept_locks[..]));
+        all.filter(|(_, grants)| !grants.is_empty())
+    }
+
     /// Removes and returns the kept locks of each coordination.
     pub(crate) fn take_locks(&mut self) -> impl Iterator<Item = (&CoordinationId, Vec<Grant>)> {
         self.by_id.iter_mut().map(|(id, followed)| (id, std::mem::take(&mut followed.kept_locks)))

@@ -176,6 +176,8 @@ impl Core {
         let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
         let stores = stores.filter(|(name, ..)| !self.services.is_protected(name));
+        let left = self.stores_left_to_others();
+        let stores = stores.filter(|(name, ..)| !left.contains(name));
         let dispatchers = dispatcher::stores().filter(|_| has_runs && self.has_workflows());
         stores.map(|(name, ..)| name.clone()).chain(dispatchers).collect()
     }

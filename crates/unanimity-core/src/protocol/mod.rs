@@ -80,6 +80,7 @@ pub mod saga;
 pub mod service_record;
 pub mod snapshot;
 pub mod startup;
+pub mod stepping_aside;
 mod steps;
 pub mod stored;
 pub mod table;

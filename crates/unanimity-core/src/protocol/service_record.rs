@@ -34,6 +34,9 @@ pub struct ServiceRecord {
     pub is_default: bool,
     /// The stores that other processes can have too, each with its creation time if it has one.
     pub stores: BTreeMap<StoreName, Option<Timestamp>>,
+    /// The dependencies that it cannot reach (`stepping_aside`).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lacks: Vec<String>,
 }
 
 impl ServiceRecord {

@@ -217,6 +217,11 @@ pub trait LockManager: Send + Sync {
     /// open. Needless if [`LockManager::release_all`] also reaches the locks of other sessions.
     fn leave_behind(&self, _lock_id: &LockId, _requester: &RequesterId) {}
 
+    /// Whether [`LockManager::leave_behind`] orphans a lock, so that it need not be released.
+    fn orphans_on_request(&self) -> bool {
+        false
+    }
+
     /// Looks for orphaned locks in the background, even if no request is waiting for them.
     fn find_orphaned(&self) {}
 

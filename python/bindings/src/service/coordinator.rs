@@ -515,6 +515,11 @@ impl Coordinator {
         Ok(self.engine.get(py)?.dependencies().into())
     }
 
+    /// The dependencies that have been silent: each name, a message, and whether it prevents work.
+    fn unreachable(&self, py: Python<'_>) -> PyResult<Vec<(&'static str, String, bool)>> {
+        Ok(self.engine.get(py)?.unreachable())
+    }
+
     /// The Python stores whose latest prepare met an outage, each with the error.
     fn prepare_outages(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
         Ok(self.engine.get(py)?.prepare_outages())

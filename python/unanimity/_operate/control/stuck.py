@@ -195,7 +195,10 @@ def find_open_work(
             for row, found in schedules
             if (stall := found._stall())
         ]
-    noted = [it for it in _noted(running, after_seconds) if only_id in (None, it.coordination_id)]
+    vague = {it.coordination_id for it in stuck if it.kind in _VAGUE}
+    noted = [
+        it for it in _noted(running, after_seconds, vague) if only_id in (None, it.coordination_id)
+    ]
     stuck = _with_causes(stuck, noted)
     if only is None:
         stuck += _dropped(reader, most)
@@ -264,13 +267,15 @@ def _blocks(location: str, alive: Collection[str]) -> Iterator[Stuck]:
             yield entry("orphaned", why, step)
 
 
-def _noted(services: Mapping[str, Service], after_seconds: float) -> Iterator[Stuck]:
-    """Yield the waits whose cause only a running process knows."""
+def _noted(
+    services: Mapping[str, Service], after_seconds: float, known: Collection[str]
+) -> Iterator[Stuck]:
+    """Yield the waits whose cause only a running process knows. Those of `known` may be recent."""
     for service in services.values():
         # A service that does not respond is reported through its work.
         with suppress(UnanimityError):
             for subject, cause, remedy, age in service.stalls():
-                if age >= after_seconds:
+                if age >= after_seconds or subject in known:
                     since = datetime.now(timezone.utc) - timedelta(seconds=age)
                     yield _entry(subject, "blocked", since, "waiting", cause, remedy)
 
@@ -279,7 +284,8 @@ def _with_causes(stuck: list[Stuck], noted: list[Stuck]) -> list[Stuck]:
     """Add the noted waits. Each replaces an entry that only says that its work is waiting."""
     left = {it.coordination_id: it for it in noted}
     pairs = [(it, left.pop(it.coordination_id, it)) for it in stuck]
-    return [*(new if old.kind == "waiting" else old for old, new in pairs), *left.values()]
+    merged = (replace(new, kind=old.kind) if old.kind in _VAGUE else old for old, new in pairs)
+    return [*merged, *left.values()]
 
 
 def _unserved(
@@ -528,6 +534,8 @@ def _way_without_retry(letter: DeadLetter, record: CoordinationRecord | None) ->
 
 
 # The states of a step that is being retried.
+# The journal does not show the cause of these kinds.
+_VAGUE = ("waiting", "in doubt")
 _RETRIED = ("executing", "compensating")
 
 

@@ -83,6 +83,8 @@ pub(crate) struct Permits {
     /// The number of coordinations waiting for a permit.
     queued: usize,
     queue: VecDeque<SlotKey>,
+    /// Queued coordinations that wait for a missing dependency (`stepping_aside`).
+    held: Vec<SlotKey>,
     /// The load on each store, by store index.
     loads: Vec<Load>,
 }
@@ -365,10 +367,25 @@ impl EngineState {
         }
     }
 
+    /// Queues a request that must not start, even if a permit is free.
+    pub(crate) fn hold_in_queue(&mut self, key: SlotKey) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        entry.permit = Permit::Queued;
+        let deadline = entry.machine.began_at() + entry.machine.request().timeout;
+        self.table.set_timer(key, Some(deadline));
+        self.permits.queued += 1;
+        self.permits.held.push(key);
+    }
+
+    /// Takes the keys of those requests. The caller must start, abort or hold each again.
+    pub(crate) fn take_held(&mut self) -> Vec<SlotKey> {
+        mem::take(&mut self.permits.held)
+    }
+
     /// The queued coordinations, in order.
     pub(crate) fn queued_keys(&self) -> Vec<SlotKey> {
         let held_back = self.permits.loads.iter().flat_map(|load| &load.held_back);
-        let all = held_back.chain(&self.permits.queue).copied();
+        let all = held_back.chain(&self.permits.queue).chain(&self.permits.held).copied();
         all.filter(|key| self.table.get(*key).is_some_and(Entry::is_queued)).collect()
     }
 

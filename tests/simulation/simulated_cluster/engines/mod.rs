@@ -19,6 +19,7 @@ mod protocols;
 mod schedule;
 mod scripts_test;
 mod seeds_test;
+mod stepping_aside_test;
 mod store;
 mod timeouts_test;
 mod work;

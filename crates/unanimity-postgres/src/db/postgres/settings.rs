@@ -68,6 +68,15 @@ const FORCE_INDEXES: [(&str, &str); 6] = [
     ("max_parallel_workers_per_gather", "0"),
 ];
 
+/// Makes the server close the session of a machine that has vanished after 25 seconds, instead of
+/// two hours. The last one applies while the server has sent data that is not acknowledged.
+const KEEPALIVES: [Setting<'static>; 4] = [
+    ("tcp_keepalives_idle", Some("10")),
+    ("tcp_keepalives_interval", Some("5")),
+    ("tcp_keepalives_count", Some("3")),
+    ("tcp_user_timeout", Some("25000")),
+];
+
 /// How long a statement on a shared connection waits for a lock. Heartbeats wait behind it.
 const SHARED_LOCK_TIMEOUT: &str = "500ms";
 
@@ -128,6 +137,7 @@ impl Facts {
         settings.push(("default_transaction_isolation", Some("read committed")));
         settings.push(("default_transaction_read_only", Some("off")));
         settings.push(("statement_timeout", Some("0")));
+        settings.extend(KEEPALIVES);
         if self.version >= 140_000 {
             settings.push(("idle_session_timeout", Some("0")));
         }

@@ -10,10 +10,26 @@ use tokio_postgres::{Client, Error, Statement};
 use super::decision_row::DURABLY;
 use super::session::{Request, pipeline};
 
-/// Sets the timeouts for a lock, a statement and idle time in the current transaction.
-pub(super) const SET_TIMEOUTS: &str = "SELECT set_config('lock_timeout', $1, true), \
-    set_config('statement_timeout', $2, true), \
-    set_config('idle_in_transaction_session_timeout', $3, true)";
+/// The calls that make the server drop a machine that has vanished after 25 seconds. No other
+/// timeout runs in the middle of a pipeline. The journal's sessions have the same values.
+macro_rules! keepalives {
+    () => {
+        "set_config('tcp_keepalives_idle', '10', false), \
+         set_config('tcp_keepalives_interval', '5', false), \
+         set_config('tcp_keepalives_count', '3', false), \
+         set_config('tcp_user_timeout', '25000', false)"
+    };
+}
+
+/// Sets the timeouts for a lock, a statement and idle time in the current transaction of a direct
+/// session, and the keepalives, which [`RESET_SETTINGS`] may just have removed.
+pub(super) const SET_TIMEOUTS: &str = concat!(
+    "SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true), \
+     set_config('idle_in_transaction_session_timeout', $3, true), ",
+    keepalives!()
+);
+/// Sets the keepalives of a direct session, and returns no row.
+pub(super) const KEEP_ALIVE: &str = concat!("SELECT WHERE concat(", keepalives!(), ") IS NULL");
 /// Writes the marker of a prepared transaction.
 pub(super) const INSERT_MARKER: &str = "INSERT INTO unanimity_prepared \
     (gid, coordination_id, prepared_at) VALUES ($1, $2, $3::text::timestamptz)";
@@ -40,7 +56,8 @@ pub(super) const ROLLBACK: &str = "ROLLBACK";
 pub(super) const COMMIT: &str = "COMMIT";
 
 /// The internal statements that every connection prepares.
-pub(super) const COMMON_STATEMENTS: [&str; 16] = [
+pub(super) const COMMON_STATEMENTS: [&str; 17] = [
+    KEEP_ALIVE,
     SET_TIMEOUTS,
     INSERT_MARKER,
     CHECK_CONSTRAINTS,

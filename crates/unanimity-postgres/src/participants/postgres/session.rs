@@ -24,7 +24,9 @@ use super::client::Client;
 use super::marker;
 use super::marker::last_row;
 use super::places::Slots;
-use super::prepared::{CHECK_CONSTRAINTS, Prepared, RESET_ROLE, RESET_SETTINGS, RESET_USER};
+use super::prepared::{
+    CHECK_CONSTRAINTS, KEEP_ALIVE, Prepared, RESET_ROLE, RESET_SETTINGS, RESET_USER,
+};
 
 /// A connection that has been idle for longer than this is pinged before use, because firewalls and
 /// load balancers silently drop idle connections.
@@ -207,7 +209,9 @@ impl Session {
         let version = row.next().and_then(|number| number.parse().ok()).unwrap_or_default();
         let backend = canceller.process().await.map(|number| number.to_string());
         let is_direct = served_by.is_some() && served_by == backend;
-        if !is_direct {
+        if is_direct {
+            client.batch_execute(KEEP_ALIVE).await?;
+        } else {
             unnamed::enable(&client).await?;
         }
         let session = Self {
@@ -261,9 +265,9 @@ impl Session {
     /// login role.
     pub(super) fn restoring(&self) -> &'static [&'static str] {
         if resets_role_with_user(self.version) {
-            &[CHECK_CONSTRAINTS, RESET_USER, RESET_SETTINGS]
+            &[CHECK_CONSTRAINTS, RESET_USER, RESET_SETTINGS, KEEP_ALIVE]
         } else {
-            &[CHECK_CONSTRAINTS, RESET_USER, RESET_ROLE, RESET_SETTINGS]
+            &[CHECK_CONSTRAINTS, RESET_USER, RESET_ROLE, RESET_SETTINGS, KEEP_ALIVE]
         }
     }
 

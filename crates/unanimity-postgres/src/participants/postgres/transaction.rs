@@ -41,7 +41,7 @@ use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
 use super::prepared::{
-    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, ROLLBACK_AND_UNLOCK,
+    COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, KEEP_ALIVE, RESET_SETTINGS, ROLLBACK_AND_UNLOCK,
     SET_TIMEOUTS, UNLOCK,
 };
 use super::returning::{self, ReadError};
@@ -591,7 +591,7 @@ impl SessionSnapshot {
     fn text(&self) -> String {
         let (path, role) = (literal(&self.path), literal(&self.role));
         let settings = if self.is_direct {
-            "RESET ALL".to_owned()
+            format!("{RESET_SETTINGS};{KEEP_ALIVE}")
         } else {
             format!(
                 "SET LOCAL client_encoding = 'UTF8';SELECT set_config('search_path', {path}, \

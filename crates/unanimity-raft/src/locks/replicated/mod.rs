@@ -226,6 +226,10 @@ impl LockManager for ReplicatedLockManager {
         }
     }
 
+    fn orphans_on_request(&self) -> bool {
+        self.shared.log.rules() >= Rules::RETIREMENT
+    }
+
     fn keeps_orphaned(&self) -> bool {
         self.shared.log.keeps_orphaned_locks()
     }

@@ -393,6 +393,10 @@ impl LockManager for ZooKeeperLockManager {
         });
     }
 
+    fn orphans_on_request(&self) -> bool {
+        true
+    }
+
     fn find_orphaned(&self) {
         self.shared.find_orphaned();
     }
