@@ -122,15 +122,7 @@ impl Core {
     }
 
     fn probed(&self, dependency: Dependency, has_succeeded: bool) {
-        let has_returned = {
-            let mut machine = lock(&self.reachability.0);
-            let was_missing = machine.lacks(dependency);
-            machine.probed(dependency, has_succeeded);
-            was_missing && has_succeeded
-        };
-        if has_returned {
-            tracing::info!("this service can reach {} again", dependency.label());
-        }
+        self.post_work(move |state, core| state.probed(core, dependency, has_succeeded));
     }
 
     /// Lists a coordination that waits for an unreachable dependency, with the keys that it blocks.
@@ -200,6 +192,16 @@ impl EngineState {
         self.confirm_paused(core);
         if machine.reported().all(|it| it != Dependency::Journal) {
             machine.missing().for_each(|dependency| self.hand_over_blocked(core, dependency));
+        }
+    }
+
+    /// Handles the result of a probe. The held requests start before any later one.
+    fn probed(&mut self, core: &Core, dependency: Dependency, has_succeeded: bool) {
+        let was_missing = core.reachability.get().lacks(dependency);
+        lock(&core.reachability.0).probed(dependency, has_succeeded);
+        if was_missing && has_succeeded {
+            tracing::info!("this service can reach {} again", dependency.label());
+            self.review_held(core, core.clock.now());
         }
     }
 
@@ -306,7 +308,7 @@ impl EngineState {
             entry.machine = machine;
             entry.in_doubt_at = Some(due);
         }
-        if entry.machine.locks().is_empty() {
+        if entry.machine.locks().is_empty() || !self.permits.admits() {
             self.request_permit(core, key);
         } else {
             self.start_locking(core, key);

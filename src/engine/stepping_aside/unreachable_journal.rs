@@ -132,6 +132,10 @@ impl EngineState {
         let paused = &mut self.aside.paused;
         for key in keys {
             let Some(entry) = self.table.get_mut(key) else { continue };
+            // It would abort, and no other service would gain from that.
+            if !entry.is_recorded() && !core.services.can_relieve(&[]) {
+                continue;
+            }
             if paused.pause(key, entry, core.clock.now())
                 && entry.calls == 0
                 && paused.orphan(manager, entry.id(), &entry.locks.grants)

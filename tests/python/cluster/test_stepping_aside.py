@@ -19,6 +19,7 @@ from unanimity import (
     PostgresStore,
     PrepareResult,
     RaftConsensusService,
+    durable,
 )
 from waiting import until
 
@@ -89,7 +90,7 @@ class World(AsyncExitStack):
         self.callback(server.close)
         return server.sockets[0].getsockname()[1]
 
-    async def start(self, names, has_cluster=False):
+    async def start(self, names, has_cluster=False, **options):
         dsn, nodes = self.postgres.dsn(self.postgres.create_database()), {}
         ports = dict(zip(names, free_ports(len(names)), strict=True))
         for own in names if has_cluster else ():
@@ -118,7 +119,7 @@ class World(AsyncExitStack):
             file.write_text(json.dumps({"coordination_service": config}))
             stores = {it: Store(it, own, self) for it in STORES}
             service = CoordinationService.from_config(
-                file, stores, consensus_service=nodes.get(own)
+                file, stores, consensus_service=nodes.get(own), **options
             )
             self.services[own] = await self.enter_async_context(service)
             await self.commit(own, f"first-{own}")
@@ -257,17 +258,45 @@ async def test_a_service_without_the_journal_keeps_a_key_only_during_its_calls(w
 
 
 @pytest.mark.long
+async def test_a_run_outlasts_an_outage_of_the_cluster(world):
+    attempts = []
+
+    @durable.transaction()
+    async def debit(tx) -> None:
+        attempts.append(None)
+        await tx.lock("left", "ada")
+        for store in STORES:
+            tx.add(store, "add", key="ada")
+
+    @durable.workflow
+    async def pay() -> None:
+        await debit()
+
+    async with world:
+        services = await world.start("abc", has_cluster=True, workflows=[pay])
+        world.cut.update((it, "consensus") for it in "abc")
+        for name in "abc":
+            await world.aside(name)
+        run = await next(iter(services)).start_workflow(pay)
+        await until(lambda: len(attempts) > 8, "more than the usual attempts", SECONDS)
+        world.cut.clear()
+        await run.result()
+
+
+@pytest.mark.long
 async def test_the_only_service_resumes_its_work_when_the_journal_returns(world):
     async with world:
         (c,) = await world.start("c")
         sent = [await world.hold("ada", TWO_PHASE), await world.hold("bob", SAGA)]
         world.cut.add(("c", "journal"))
         world.open_gates()
+        # This one gets its locks, but its begin is not recorded.
+        sent.append(world.send("c", "eve", "eve"))
         await world.aside("c")
         rival = await c.lock_manager.acquire_lock("left/bob", "exclusive", "rival", 3)
         assert not rival.acquired
         world.cut.clear()
-        assert [it.success for it in await asyncio.gather(*sent)] == [True, True]
+        assert [it.success for it in await asyncio.gather(*sent)] == [True, True, True]
         assert (world.count("ada"), world.count("bob")) == (4, 2)
         for key in ("ada", "bob"):
             await world.commit("c", key)

@@ -34,6 +34,7 @@ _TEMPORARY = frozenset(
         *(f"transaction.aborted.{why}" for why in ("recovery", "elsewhere", "consensus")),
         *(f"transaction.aborted.{why}" for why in ("lock_timeout", "deadlock", "lock_lost")),
         "transaction.aborted.locks_unavailable",
+        "transaction.aborted.queue",
         "transaction.aborted.unseen_repair",
         "request.other_lock_manager",
     )
