@@ -278,14 +278,16 @@ async def test_a_service_becomes_a_client_if_its_node_is_rejected_later(
     tmp_path: Path, ledgers
 ) -> None:
     with RaftCluster(tmp_path, **CALM) as cluster:
-        victim = cluster.nodes["c"]
+        # The data of a node that has missed the bootstrap may not be recorded yet.
+        victim = cluster.leader()
+        others = cluster.others(victim)
         assert victim.decide("t0", "COMMIT", {})
         cluster.close()
         shutil.rmtree(victim.options["data_dir"])
         raft = RaftConsensusService(**victim.options)
         async with raft, CoordinationService(ledgers, raft, journal="memory:") as service:
-            for name in "ab":
-                await asyncio.to_thread(cluster.nodes[name].start)
+            for other in others:
+                await asyncio.to_thread(other.start)
             await until(lambda: raft.state == "client")
             await until(lambda: raft.propose_coordination_decision("t1", "COMMIT", {}))
             assert (await service.coordinate_transaction(request("t2"))).success

@@ -14,7 +14,10 @@ from waiting import PATIENCE
 AGENTS = {
     "sentry": """
 import sentry_sdk
-sentry_sdk.init(dsn="", spotlight=False, server_name="test", release="1")
+# The optional integrations would import every framework that is installed.
+sentry_sdk.init(
+    dsn="", spotlight=False, server_name="test", release="1", auto_enabling_integrations=False
+)
 """,
     "newrelic": """
 import newrelic.agent, newrelic.common.system_info
