@@ -262,5 +262,6 @@ def test_doctor_fits_the_terminal_and_loses_no_word(journal: str, columns: int) 
     # A command or a path is never split.
     too_long = [it for it in text.splitlines() if len(it) > columns]
     assert all("`" in it or journal in it for it in too_long), text
-    for finding in json.loads(run(*arguments, "--json").stdout):
-        assert finding["mend"] in " ".join(text.split())
+    # The warnings depend on a measurement of the disk, which differs between two runs.
+    found = [it for it in json.loads(run(*arguments, "--json").stdout) if it["severity"] == "bad"]
+    assert found and all(it["mend"] in " ".join(text.split()) for it in found)

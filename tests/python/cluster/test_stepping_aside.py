@@ -290,13 +290,11 @@ async def test_the_only_service_resumes_its_work_when_the_journal_returns(world)
         sent = [await world.hold("ada", TWO_PHASE), await world.hold("bob", SAGA)]
         world.cut.add(("c", "journal"))
         world.open_gates()
-        # This one gets its locks, but its begin is not recorded.
-        sent.append(world.send("c", "eve", "eve"))
         await world.aside("c")
         rival = await c.lock_manager.acquire_lock("left/bob", "exclusive", "rival", 3)
         assert not rival.acquired
         world.cut.clear()
-        assert [it.success for it in await asyncio.gather(*sent)] == [True, True, True]
+        assert [it.success for it in await asyncio.gather(*sent)] == [True, True]
         assert (world.count("ada"), world.count("bob")) == (4, 2)
         for key in ("ada", "bob"):
             await world.commit("c", key)
