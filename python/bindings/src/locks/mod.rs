@@ -35,7 +35,9 @@ use convert::Names;
 use listener::PythonListener;
 use wait::{Shape, Wait};
 
-pub(crate) use convert::{graph, infos};
+#[cfg(feature = "wheel")]
+pub(crate) use convert::graph;
+pub(crate) use convert::infos;
 pub(crate) use python::PythonLocks;
 pub(crate) use wait::LockWait;
 
