@@ -6,11 +6,11 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from oracles.five_types import LIMIT, NEVER_UNDONE, SAGAS, TYPES, BlockingStore, World
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh
 from servers.server_places import free_ports
 from unanimity import Permanent, RaftConsensusService, ZooKeeperLockManager
+from user_code.five_types import LIMIT, NEVER_UNDONE, SAGAS, TYPES, BlockingStore, World
 from waiting import PATIENCE, until
 
 MANY = 70

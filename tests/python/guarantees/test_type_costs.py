@@ -9,12 +9,12 @@ import psycopg
 import pytest
 
 from operating.metric_readings import Reading
-from oracles.five_types import World
 from servers.journal_databases import journal_dsn
 from servers.pgbouncer_server import PgBouncer
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from unanimity import PrometheusMetrics, RaftConsensusService
+from user_code.five_types import World
 from user_code.own_consensus import Agreement
 from waiting import until
 

@@ -7,7 +7,6 @@ import pytest
 
 from operating.cli_process import run
 from operating.console_client import console
-from oracles.five_types import Store, World, no_trouble
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_port
 from unanimity import (
@@ -18,6 +17,7 @@ from unanimity import (
     Permanent,
     RaftConsensusService,
 )
+from user_code.five_types import Store, World, no_trouble
 from waiting import PATIENCE, until
 
 

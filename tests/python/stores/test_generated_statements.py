@@ -9,9 +9,9 @@ import pymysql
 import pytest
 
 import suite
+from oracles.sql_grammar import FAMILIES, Grammar
 from servers.sql_databases import DRIVER_ERRORS, ROUTES, Database
 from unanimity import SqliteStore, StoreError, TransactionAborted
-from user_code.sql_grammar import FAMILIES, Grammar
 
 # Floats hold these exactly, and their text has a different order.
 DECIMALS = [Decimal(it) for it in ("-5", "2", "9", "9.50", "10", "20.00", "100.25")]
