@@ -59,7 +59,9 @@ impl Options {
         let cause = format!("its name {own} resolves to the loopback address {loopback}");
         match started {
             Ok(Started::Node(_)) => {
-                tracing::info!("this node listens on all addresses, because {cause}");
+                tracing::warn!(
+                    "this node listens on all addresses, because {cause}; set listen to choose one"
+                );
                 started
             }
             Err(AccessError::Setup(SetupError::Bind { node, address, reason, is_in_use })) => {
