@@ -7,7 +7,6 @@
 //! operation's failure is in the journal.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
@@ -43,9 +42,6 @@ const BUSY: [&str; 4] = [
 
 /// The code of a compensation that an operator has abandoned under version 0.4.0.
 const ABANDONED: &str = "transaction.resolved";
-
-/// An older saga may have a new owner, so its outcome goes to every process.
-const ADDRESSED_FOR: Duration = Duration::from_secs(2);
 
 /// A slip that this process is handling, with the reply that acknowledges it on the bus.
 struct Hop {
@@ -183,7 +179,7 @@ impl Core {
                 Err(error) => return hop.reply.send(failed(error)),
             };
             let operation = hop.operation_id();
-            let event = emitted(&hop, &operation, &result);
+            let event = emitted(&hop.slip, &hop.route, hop.operation, &result);
             let next = hop.slip.clone().done(&hop.route, &operation, result);
             core.forward(hop, next, Some(event));
         });
@@ -199,10 +195,7 @@ impl Core {
     }
 
     /// Publishes the next message, then acknowledges the slip.
-    fn forward(self: &Arc<Self>, mut hop: Hop, next: Next, emitted: Option<BusEvent>) {
-        if hop.slip.began_at.is_none_or(|at| self.clock.now() > at + ADDRESSED_FOR) {
-            hop.slip.reply_to = None;
-        }
+    fn forward(self: &Arc<Self>, hop: Hop, next: Next, emitted: Option<BusEvent>) {
         let following = match hop.slip.event_for(&next, &hop.route) {
             Ok(event) => event,
             Err(message) => return hop.reply.send(failed(message)),
@@ -233,18 +226,18 @@ impl EngineState {
 }
 
 /// The event that the operation emits, for other subscribers.
-fn emitted(hop: &Hop, operation: &str, result: &Value) -> BusEvent {
-    let kind = hop.route.event_of(hop.operation).to_owned();
-    let id = &hop.slip.request.id;
+pub(super) fn emitted(slip: &RoutingSlip, route: &Route, index: usize, result: &Value) -> BusEvent {
+    let kind = route.event_of(index).to_owned();
+    let id = &slip.request.id;
     let mut entries = vec![
         ("type".into(), kind.as_str().into()),
         ("coordination_id".into(), id.as_str().into()),
-        ("operation_id".into(), operation.into()),
+        ("operation_id".into(), slip.request.operations[index].id.as_str().into()),
         ("result".into(), result.clone()),
     ];
-    entries.extend(event_trace(&hop.slip.request.metadata));
+    entries.extend(event_trace(&slip.request.metadata));
     // Use the operation's index, because its name may contain the separator.
-    let event_id = hop.slip.message_id(format_args!("{}/emitted", hop.operation));
+    let event_id = slip.message_id(format_args!("{index}/emitted"));
     BusEvent { id: event_id, kind, stream: id.to_string(), body: Value::Map(entries) }
 }
 

@@ -10,6 +10,9 @@
 //! A service whose journal is in a cluster has a private bus by default. It runs all hops itself,
 //! so it must have all stores of a saga to start or resume it.
 //!
+//! The outcome is addressed to the process that sent the slip. A new owner sends its own slip,
+//! which starts after the hops that its journal shows as finished.
+//!
 //! Invariants: a message is acknowledged only once the next one is on the bus. No slip is sent
 //! until this process has subscribed to the saga's outcome.
 
@@ -73,7 +76,8 @@ pub(crate) struct Subscriptions {
 #[derive(Default)]
 struct FirstSlips {
     receives_ends: bool,
-    unsent: Vec<BusEvent>,
+    /// The messages of each saga, in order.
+    unsent: Vec<Vec<BusEvent>>,
 }
 
 /// Handles slips for one of this process's stores.
@@ -235,19 +239,19 @@ async fn subscribe(core: Weak<Core>, bus: Arc<dyn EventBus>, request: SubscribeR
     }
 }
 
-/// Retries until the bus accepts the event or the engine is closed.
-async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, event: BusEvent) {
-    loop {
-        match answer_of(|reply| bus.publish(event.clone(), reply)).await {
-            Ok(()) | Err(EventBusError::Closed) => return,
-            Err(error) => {
-                tracing::warn!(%error, id = event.id, "could not send a routing slip; retrying");
+/// Retries until the bus has accepted the events in order, or the engine is closed.
+async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, events: Vec<BusEvent>) {
+    for event in events {
+        while let Err(error) = answer_of(|reply| bus.publish(event.clone(), reply)).await {
+            if matches!(error, EventBusError::Closed) {
+                return;
             }
+            tracing::warn!(%error, id = event.id, "could not send a routing slip; retrying");
+            if Core::running(&core).is_none() {
+                return;
+            }
+            tokio::time::sleep(BUS_RETRY).await;
         }
-        if Core::running(&core).is_none() {
-            return;
-        }
-        tokio::time::sleep(BUS_RETRY).await;
     }
 }
 
@@ -266,17 +270,16 @@ impl EngineState {
         };
         let mut slip = RoutingSlip::first(saga, attempt, entry.begin_time());
         slip.reply_to = core.subscriptions.reply_to.get().cloned();
-        let is_first = !entry.locks.is_resumed && is_first_attempt(attempt);
-        if is_first || !core.has_all_hops() {
-            return core.send_next(&slip, &Next::Hop(slip.clone()), &route);
+        if !entry.locks.is_resumed && is_first_attempt(attempt) {
+            return core.send_next(&slip, (Vec::new(), Next::Hop(slip.clone())), &route);
         }
         core.ports.runtime.spawn_boxed(async move {
-            // No process would forward the slip from a hop that an operator has skipped.
+            // The services that ran the finished hops may be gone, and none ran a skipped one.
             let next = match this.hops_of(&slip.request).await {
-                Ok(hops) if hops.has_skipped() => hops.catch_up(slip.clone(), &route),
-                _ => Next::Hop(slip.clone()),
+                Ok(hops) => hops.catch_up(slip.clone(), &route),
+                Err(_) => (Vec::new(), Next::Hop(slip.clone())),
             };
-            this.send_next(&slip, &next, &route);
+            this.send_next(&slip, next, &route);
         });
     }
 
@@ -292,13 +295,15 @@ fn log_unsent(saga: &CoordinationId, error: &str) {
 }
 
 impl Core {
-    /// Sends a message on behalf of the saga's owner, once its outcome can be received.
-    fn send_next(&self, first: &RoutingSlip, next: &Next, route: &Route) {
+    /// Sends events and then a message for the saga's owner, once its outcome can be received.
+    fn send_next(&self, first: &RoutingSlip, next: (Vec<BusEvent>, Next), route: &Route) {
+        let (mut events, next) = next;
         let (Some(this), Some(bus)) = (self.this.upgrade(), &self.ports.event_bus) else { return };
         subscribe_to_hops(&this, bus);
-        match first.event_for(next, route) {
+        match first.event_for(&next, route) {
             Ok(event) => {
-                lock(&self.subscriptions.first_slips).unsent.push(event);
+                events.push(event);
+                lock(&self.subscriptions.first_slips).unsent.push(events);
                 self.send_first_slips(bus);
             }
             Err(error) => log_unsent(&first.request.id, &error),
@@ -329,8 +334,8 @@ impl Core {
         let mut slips = lock(&self.subscriptions.first_slips);
         let ready = if slips.receives_ends { std::mem::take(&mut slips.unsent) } else { return };
         drop(slips);
-        for event in ready {
-            self.ports.runtime.spawn_boxed(send(Weak::clone(&self.this), Arc::clone(bus), event));
+        for events in ready {
+            self.ports.runtime.spawn_boxed(send(Weak::clone(&self.this), Arc::clone(bus), events));
         }
     }
 

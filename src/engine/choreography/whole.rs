@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
+use crate::events::BusEvent;
 use crate::journal::{Journal, JournalError, JournalReply, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
@@ -17,7 +18,7 @@ use crate::model::workflow::level::Level;
 use crate::protocol::choreography::Route;
 use crate::protocol::operator;
 
-use super::hop::{hop_request, id_of_hop};
+use super::hop::{emitted, hop_request, id_of_hop};
 use super::slip::{Failure, Next, RoutingSlip};
 use crate::engine::Waiter;
 use crate::engine::core::{Core, Message};
@@ -76,11 +77,6 @@ impl Hops {
         self.0.into_iter().filter(|hop| hop.completed_at.is_none()).collect()
     }
 
-    /// Whether an operator has skipped one of them.
-    pub(super) fn has_skipped(&self) -> bool {
-        self.0.iter().any(|hop| hop.request.is_withdrawn())
-    }
-
     fn get(&self, saga: &CoordinationId, index: usize, work: Work) -> Option<&StoredCoordination> {
         let ids = [true, false].map(|has_hash| id_of_hop(saga, index, work, has_hash).ok());
         self.0.iter().find(|hop| ids.iter().flatten().any(|id| *id == hop.request.id))
@@ -110,26 +106,30 @@ impl Hops {
         }
     }
 
-    /// Takes a slip past the hops that have finished, as their processes would.
-    pub(super) fn catch_up(&self, mut slip: RoutingSlip, route: &Route) -> Next {
+    /// Takes a slip past the hops that have finished, as their processes would. Returns the events
+    /// that those emit, and the next message.
+    pub(super) fn catch_up(&self, mut slip: RoutingSlip, route: &Route) -> (Vec<BusEvent>, Next) {
+        let mut events = Vec::new();
         loop {
-            let Ok(index) = slip.operation(route) else { return Next::Hop(slip) };
+            let Ok(index) = slip.operation(route) else { return (events, Next::Hop(slip)) };
             let hop = self.get(&slip.request.id, index, slip.work);
             let finished = hop.and_then(|it| Some((it, it.outcome.as_ref()?.state)));
             let operation = slip.request.operations[index].id.clone();
             let next = match (slip.work, finished) {
                 _ if slip.skips(index) => slip.back(),
-                (_, None) => return Next::Hop(slip),
+                (_, None) => return (events, Next::Hop(slip)),
                 (Work::Compensate, _) => slip.back(),
                 (Work::Execute, Some((hop, TransactionState::Committed))) => {
                     let result = hop.steps.first().and_then(|step| step.result.clone());
-                    slip.done(route, &operation, result.unwrap_or_default())
+                    let result = result.unwrap_or_default();
+                    events.push(emitted(&slip, route, index, &result));
+                    slip.done(route, &operation, result)
                 }
                 (Work::Execute, Some((hop, _))) => slip.failed(Failure::of(operation, hop)),
             };
             match next {
                 Next::Hop(next) => slip = next,
-                end @ Next::End(_) => return end,
+                end @ Next::End(_) => return (events, end),
             }
         }
     }
@@ -232,7 +232,7 @@ impl Core {
         // Owners number their attempts upward from 1,001.
         let attempt = u32::MAX - u32::try_from(hops.0.len()).unwrap_or_default();
         let first = RoutingSlip::first(Arc::clone(&saga), attempt, began_at);
-        let Next::Hop(slip) = hops.catch_up(first.clone(), &route) else {
+        let (_, Next::Hop(slip)) = hops.catch_up(first.clone(), &route) else {
             return Err(reject(NOT_WAITING));
         };
         let index = slip.operation(&route).map_err(|error| reject(&error))?;
@@ -258,7 +258,7 @@ impl Core {
             return Err(reject("its next step has started in the meantime"));
         }
         let next = self.hops_of(&saga).await?.catch_up(first.clone(), &route);
-        self.send_next(&first, &next, &route);
+        self.send_next(&first, next, &route);
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -61,22 +62,27 @@ async def test_an_operator_cannot_skip_the_compensation_of_another_service(tmp_p
     assert log == ["do stock", "do pay", "undo pay", "undo stock"]
 
 
-async def test_the_outcome_reaches_the_service_that_has_adopted_the_saga(tmp_path):
+@pytest.mark.parametrize("pays_after_adoption", [False, True])
+async def test_a_saga_finishes_without_the_service_of_its_finished_step(
+    tmp_path, pays_after_adoption
+):
     log = []
     pay = Store("pay", log)
     pay.is_open.clear()
+    request = replace(saga("stock", "pay"), timeout_seconds=600, consistency_level="eventual")
+
+    async def is_adopted():
+        return "s1" in await heir.list_active_coordinations()
+
+    async def is_committed():
+        return (await heir.describe("s1")).state.value == "committed"
+
     async with service_with(pay, tmp_path) as heir:
         async with service_with(Store("stock", log), tmp_path) as owner:
-            await owner.coordinate_transaction(saga("stock", "pay"))
+            await owner.coordinate_transaction(request)
             await until(lambda: "do pay" in log)
-
-        async def is_adopted():
-            return "s1" in await heir.list_active_coordinations()
-
-        await until(is_adopted)
+        if pays_after_adoption:
+            await until(is_adopted)
         pay.is_open.set()
-
-        async def is_committed():
-            return (await heir.describe("s1")).state.value == "committed"
-
         await until(is_committed)
+    assert log == ["do stock", "do pay"]
