@@ -80,7 +80,7 @@ impl Default for Options {
             projection_attempts_max: 8,
             recovery_interval: Duration::from_secs(1),
             orphan_interval: Duration::from_secs(60),
-            retention: Some(Duration::from_secs(30 * 86_400)),
+            retention: Some(crate::protocol::retention_schedule::DEFAULT_AGE),
             marker_period: Duration::from_secs(2 * 86_400),
             retention_interval: Duration::from_secs(3_600),
             journal_values_max: None,

@@ -43,7 +43,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
-use crate::protocol::retention_schedule::Schedule;
+use crate::protocol::retention_schedule::{LONGER_KEY, Schedule, forbids_notes};
 use crate::protocol::rewind::{NoteChange, Notes};
 
 use self::decisions::Decisions;
@@ -172,12 +172,19 @@ pub(crate) async fn run(core: Weak<Core>) {
     loop {
         tokio::time::sleep(schedule.pause()).await;
         let Some(history) = Core::running(&core).map(|it| History::of(&it)) else { return };
-        let key = schedule.key().to_owned();
-        let note = answer_of(|reply| history.journal.retention_note(key, reply)).await;
-        let known = note.as_ref().ok().and_then(Option::as_deref);
-        let (text, is_due) = schedule.advance(Clock::start().now(), known);
+        let note = history.note(schedule.key()).await;
+        let (now, mut known) =
+            (Clock::start().now(), note.as_ref().ok().and_then(Option::as_deref));
+        if let Some(text) = schedule.announcement(now) {
+            history.set_note(LONGER_KEY, text).await;
+        }
+        if schedule.must_ask(now, known) {
+            let longer = history.note(LONGER_KEY).await;
+            known = known.filter(|_| longer.is_ok_and(|it| !forbids_notes(now, it.as_deref())));
+        }
+        let (text, is_due) = schedule.advance(now, known);
         if note.is_ok() {
-            history.set_note(&schedule, text).await;
+            history.set_note(schedule.key(), text).await;
         }
         if !is_due {
             continue;
@@ -190,7 +197,7 @@ pub(crate) async fn run(core: Weak<Core>) {
             tracing::warn!(%error, "could not delete old rows from consensus_log");
         }
         if Core::running(&core).is_some() {
-            history.set_note(&schedule, schedule.finished(Clock::start().now())).await;
+            history.set_note(schedule.key(), schedule.finished(Clock::start().now())).await;
         }
     }
 }
@@ -283,10 +290,13 @@ impl History {
         Decisions { journal: &*self.journal, consensus: self.consensus.as_deref(), is_optional }
     }
 
-    /// A failure only delays the next round.
-    async fn set_note(&self, schedule: &Schedule, text: String) {
-        let key = schedule.key().to_owned();
-        drop(answer_of(|reply| self.journal.set_retention_note(key, text, reply)).await);
+    async fn note(&self, key: &str) -> Result<Option<String>, JournalError> {
+        answer_of(|reply| self.journal.retention_note(key.to_owned(), reply)).await
+    }
+
+    /// A note that could not be written is written again later.
+    async fn set_note(&self, key: &str, text: String) {
+        drop(answer_of(|reply| self.journal.set_retention_note(key.to_owned(), text, reply)).await);
     }
 
     /// Removes coordinations that finished more than `age` ago, first from the stores and then from

@@ -569,7 +569,8 @@ TABLE = (
         _SECONDS,
         "How often finished coordinations that are past their retention period are deleted. The "
         "time adds up across restarts of the services, and starts again after a restore or an "
-        "upgrade.",
+        "upgrade. Services with the default `finished_days` do not add up their time if one with a "
+        "longer retention has run in the last 30 days.",
         3_600,
     ),
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sqlite3
+import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -24,6 +25,15 @@ APP = """
 from unanimity import CoordinationService, SqliteStore
 def make():
     return CoordinationService.from_config("config.yaml", {"east": SqliteStore("east.db")})
+"""
+ONE_COMMIT = """
+import asyncio, sys
+from unanimity import CoordinationService, MemoryStore
+async def main():
+    async with CoordinationService({"left": MemoryStore()}, journal=sys.argv[1]) as service:
+        async with service.transaction(coordination_id="t1") as tx:
+            tx.on("left").put("ada", 1)
+asyncio.run(main())
 """
 STORES = "--config config.yaml --store east=sqlite:east.db --store west=sqlite:west.db"
 SECOND = 1 / 86_400
@@ -124,10 +134,10 @@ async def test_erase_cleans_the_journal_while_the_cluster_has_no_majority(config
 
 
 def test_a_command_without_a_configuration_applies_no_retention(config) -> None:
-    async def days(service):
-        return service.config.retention.finished_days
+    async def interval(service):
+        return service.config.retention.retention_interval_seconds
 
-    assert call_service(config["journal"], {}, None, days) is None
+    assert call_service(config["journal"], {}, None, interval) == 365 * 86_400
 
 
 async def _is_idle(service) -> bool:
@@ -197,6 +207,32 @@ async def _replace_services_until_removed(config) -> None:
             return await service.get_coordination_status("t1") is None
 
     await until(is_removed)
+
+
+@pytest.mark.parametrize("days", [30, 365, None])
+async def test_short_scripts_do_not_shorten_the_retention_of_an_application(days, tmp_path) -> None:
+    config, retention = {"journal": str(tmp_path / "j.db")}, {"retention_interval_seconds": 20}
+    notes = "key LIKE 'retention %' AND key <> 'retention longer'"
+
+    def sql(statement):
+        with closing(sqlite3.connect(config["journal"], timeout=60)) as db, db:
+            return db.execute(statement).fetchall()
+
+    def totals():
+        found = sql(f"SELECT value ->> '$.total.secs' FROM journal_meta WHERE {notes}")
+        return [total for (total,) in found]
+
+    past = ["faketime", "--exclude-monotonic", "-f", "-40d", sys.executable, "-c", ONE_COMMIT]
+    await asyncio.to_thread(subprocess.run, [*past, config["journal"]], check=True)
+    async with memory_service(config, retention={**retention, "finished_days": days}):
+        await until(totals)
+    sql(f"DELETE FROM journal_meta WHERE {notes}")
+    async with memory_service(config, retention=retention):
+        await until(totals)
+    sql(f"UPDATE journal_meta SET value = json_set(value, '$.total.secs', 20) WHERE {notes}")
+    async with memory_service(config, retention=retention) as script:
+        await until(lambda: totals()[0] < 15, "the start of the next interval")
+        assert (await script.get_coordination_status("t1") is None) == (days == 30)
 
 
 async def test_a_restore_begins_a_new_interval(config, request) -> None:

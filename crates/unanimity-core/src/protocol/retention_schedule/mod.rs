@@ -4,6 +4,9 @@
 //! replaced more often than that still remove old data. They add up their time in a note in the
 //! journal. Each service clears only its own stores, so those with other stores have another note.
 //!
+//! A short script often has no configuration. So while a service that keeps coordinations for
+//! longer than the default uses the journal, those with the default do not add up their time.
+//!
 //! Invariants: time during which no service ran does not count, and time during which several ran
 //! counts once. A restore deletes the notes, and a release ignores those of another, so an operator
 //! has a whole interval before anything is removed. A process that has itself run for an interval
@@ -18,6 +21,10 @@ use crate::model::time::Timestamp;
 
 /// The start of every note's key.
 pub const KEY_PREFIX: &str = "retention ";
+/// The key of the note that says when a service with more than [`DEFAULT_AGE`] last ran.
+pub const LONGER_KEY: &str = "retention longer";
+/// How long finished coordinations are kept by default.
+pub const DEFAULT_AGE: Duration = Duration::from_secs(30 * 86_400);
 
 const REPORTS_PER_INTERVAL: u32 = 20;
 const REPORT_PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -39,6 +46,7 @@ struct Note {
 pub struct Schedule {
     key: String,
     release: &'static str,
+    age: Duration,
     interval: Duration,
     /// How long this service has run since its own last round.
     own: Duration,
@@ -59,7 +67,8 @@ impl Schedule {
         let digest = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |digest, byte| {
             (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
-        Self { key: format!("{KEY_PREFIX}{digest:016x}"), release, interval, own: Duration::ZERO }
+        let (key, age) = (format!("{KEY_PREFIX}{digest:016x}"), age.unwrap_or(Duration::MAX));
+        Self { key, release, age, interval, own: Duration::ZERO }
     }
 
     /// The key of the note.
@@ -74,13 +83,27 @@ impl Schedule {
         pause.min(self.interval.saturating_sub(self.own))
     }
 
-    /// Counts one pause. Returns the text that replaces `note`, and whether to run a round now.
-    pub fn advance(&mut self, now: Timestamp, note: Option<&str>) -> (String, bool) {
+    /// The text to write under [`LONGER_KEY`] before the next [`Self::advance`], if any.
+    pub fn announcement(&self, now: Timestamp) -> Option<String> {
+        (self.age > DEFAULT_AGE && self.own.is_zero()).then(|| now.0.to_string())
+    }
+
+    /// Whether `note` would start a round that [`forbids_notes`] can prevent.
+    pub fn must_ask(&self, now: Timestamp, note: Option<&str>) -> bool {
+        self.age == DEFAULT_AGE && self.total(now, note) >= self.interval
+    }
+
+    fn total(&self, now: Timestamp, note: Option<&str>) -> Duration {
         let pause = self.pause();
-        self.own += pause;
         let note = note.and_then(|text| serde_json::from_str::<Note>(text).ok());
         let note = note.filter(|it| it.release == self.release);
-        let total = note.map_or(pause, |it| it.total.saturating_add(pause.min(now.since(it.at))));
+        note.map_or(pause, |it| it.total.saturating_add(pause.min(now.since(it.at))))
+    }
+
+    /// Counts one pause. Returns the text that replaces `note`, and whether to run a round now.
+    pub fn advance(&mut self, now: Timestamp, note: Option<&str>) -> (String, bool) {
+        let total = self.total(now, note);
+        self.own += self.pause();
         if total.max(self.own) < self.interval {
             return (self.text(now, total), false);
         }
@@ -97,6 +120,12 @@ impl Schedule {
         let note = Note { release: self.release.to_owned(), total, at };
         serde_json::to_string(&note).expect("a note always serializes to JSON")
     }
+}
+
+/// Whether the text under [`LONGER_KEY`] says that a service with the default may count only its
+/// own time.
+pub fn forbids_notes(now: Timestamp, longer: Option<&str>) -> bool {
+    longer.and_then(|it| it.parse().ok()).is_some_and(|at| now.since(Timestamp(at)) < DEFAULT_AGE)
 }
 
 #[cfg(test)]

@@ -70,3 +70,19 @@ fn the_note_of_format_1_is_read_by_services_with_the_same_stores() {
     let note = r#"{"release":"1","total":{"secs":3595,"nanos":0},"at":0}"#;
     assert!(of(&[&a]).advance(Timestamp(0) + HOUR, Some(note)).1);
 }
+
+#[test]
+fn only_the_default_yields_to_a_longer_retention_and_only_while_that_is_in_use() {
+    let note = Some(r#"{"release":"1","total":{"secs":3595,"nanos":0},"at":0}"#);
+    let now = Timestamp(0) + HOUR;
+    let roles = [Some(HOUR), Some(DEFAULT_AGE), Some(DEFAULT_AGE * 2), None].map(|age| {
+        let schedule = Schedule::new("1", [], age, HOUR);
+        assert!(!schedule.must_ask(now, None));
+        (schedule.must_ask(now, note), schedule.announcement(now))
+    });
+    let announces = (false, Some("3600000000".to_owned()));
+    assert_eq!(roles, [(false, None), (true, None), announces.clone(), announces]);
+    let forbids = |at| forbids_notes(at, Some("3600000000"));
+    assert_eq!([now, now + DEFAULT_AGE].map(forbids), [true, false]);
+    assert!(!forbids_notes(now, None));
+}
