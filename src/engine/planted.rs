@@ -29,6 +29,8 @@ pub enum Bug {
     KeepsLatePrepare,
     /// A service that steps aside frees its locks instead of orphaning them.
     FreesLocksWhenAside,
+    /// A service keeps its work and its locks while it lacks a dependency.
+    NeverStepsAside,
 }
 
 thread_local! {

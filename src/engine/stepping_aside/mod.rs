@@ -29,6 +29,7 @@ use super::Coordinator;
 use super::core::Core;
 use super::drive::EngineState;
 use super::locks::locking::LOOKUP_MAX;
+use super::planted::Bug;
 use super::table::{Entry, SlotKey};
 
 /// Neither a coordination nor a lock ever has this name.
@@ -231,7 +232,8 @@ impl EngineState {
                     && (core.has_lock_error() || entries.any(is_troubled))
             }
         };
-        is_doubted && !self.is_closing && !core.ports.journal.is_alone()
+        let is_watching = !self.is_closing && !Bug::NeverStepsAside.is_planted();
+        is_doubted && is_watching && !core.ports.journal.is_alone()
     }
 
     /// Makes a new request wait without locks if it needs a missing dependency. Returns whether it

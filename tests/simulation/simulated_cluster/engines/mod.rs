@@ -11,6 +11,7 @@
 
 mod checks;
 mod clients;
+mod dependencies;
 mod disk;
 mod log;
 mod network;

@@ -31,6 +31,8 @@ pub(super) struct Adapters {
     pub(super) event_bus: Option<Arc<dyn EventBus>>,
     pub(super) wrap_journal: Option<JournalWrapper>,
     pub(super) has_locks: bool,
+    /// The cluster with the locks, if it is not the journal's.
+    pub(super) lock_server: Option<Arc<Cluster>>,
 }
 
 impl Adapters {
@@ -41,13 +43,22 @@ impl Adapters {
             (StoreName::new(server.name).unwrap(), Arc::new(connection), true)
         };
         let stores = servers.iter().map(connect).collect();
-        Self { stores, consensus: None, event_bus: None, wrap_journal: None, has_locks: true }
+        Self {
+            stores,
+            consensus: None,
+            event_bus: None,
+            wrap_journal: None,
+            has_locks: true,
+            lock_server: None,
+        }
     }
 }
 
 pub(super) struct Process {
     pub(super) host: Arc<Host>,
     pub(super) node: Arc<Node>,
+    /// Its connection to a separate lock server.
+    pub(super) lock_node: Option<Arc<Node>>,
     pub(super) coordinator: Coordinator,
     pub(super) is_paused: bool,
     /// The runtime's clock and the simulation's time when the process started.
@@ -73,7 +84,10 @@ impl Process {
             open_calls: Mutex::default(),
         });
         let node = Node::new(Arc::clone(cluster), Arc::clone(&host));
-        let Adapters { stores, consensus, event_bus, wrap_journal, has_locks } = connect(&host);
+        let Adapters { stores, consensus, event_bus, wrap_journal, has_locks, lock_server } =
+            connect(&host);
+        let lock_node = lock_server.map(|server| Node::new(server, Arc::clone(&host)));
+        let locks = Arc::clone(lock_node.as_ref().unwrap_or(&node));
         let journal = ReplicatedJournal::open(node.clone()).unwrap();
         let handle = runtime.handle().clone();
         let ports = Ports {
@@ -88,7 +102,7 @@ impl Process {
             alerting: None,
             observers: Vec::new(),
             locks: has_locks
-                .then(|| Arc::new(ReplicatedLockManager::new(node.clone(), handle.clone())) as _),
+                .then(|| Arc::new(ReplicatedLockManager::new(locks, handle.clone())) as _),
             options,
             runtime: handle,
         };
@@ -101,7 +115,11 @@ impl Process {
         let coordinator = Coordinator::start(ports, recovered).unwrap();
         let started = (Instant::now(), now);
         drop(inside);
-        Self { host, node, coordinator, is_paused: false, started, runtime }
+        Self { host, node, lock_node, coordinator, is_paused: false, started, runtime }
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+        std::iter::once(&self.node).chain(&self.lock_node)
     }
 
     /// Runs the process for `time`, starting at `now`.
@@ -114,7 +132,7 @@ impl Process {
                 tokio::time::advance(missed).await;
             }
             self.host.inbox.run_due(now);
-            self.node.receive();
+            self.nodes().for_each(|node| node.receive());
             tokio::time::sleep_until(own_now + time).await;
         });
     }
@@ -131,7 +149,7 @@ impl Drop for Process {
         let _inside = self.runtime.enter();
         self.host.is_dead.set(true);
         // Dropping a journal waits for its pending proposal.
-        self.node.fail_open(&ClusterError::Closed);
+        self.nodes().for_each(|node| node.fail_open(&ClusterError::Closed));
         self.host.inbox.drop_all();
     }
 }

@@ -1,13 +1,125 @@
-//! A process whose journal stops responding to reads, while its lock session stays alive.
+//! A process loses the journal, the consensus service or the lock server, and nothing else.
+//!
+//! Clients use a few keys in both processes. In addition to the usual checks, the healthy process
+//! must be able to use every key again within 30 seconds, and the other must return by itself.
 
 use std::time::Duration;
 
+use crate::base::seed::{first_seed, from_environment, sized};
+use crate::base::sync::lock;
 use crate::engine::planted::Bug;
+use crate::model::outcome::OutcomeKind;
+use crate::protocol::stepping_aside::Dependency;
 
 use super::network::Report;
 use super::scripts_test::MOMENT;
+use super::seeds_test::{check, is_caught};
 use super::work::{Fate, Kind, Work};
 use super::world::{World, simulate};
+
+const BROKEN: usize = 0;
+const HEALTHY: usize = 1;
+const KEYS: [&str; 3] = ["ada", "bob", "eve"];
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const BLOCKED: &str = "a key is still blocked";
+
+impl World {
+    /// Submits random work, with pauses of up to `pause_max` milliseconds.
+    fn work_for(&mut self, time: Duration, pause_max: usize) {
+        let until = self.network.now() + time;
+        while self.network.now() < until && !self.network.has_failed() {
+            let kind = self.network.pick(&[Kind::Transaction, Kind::Saga]);
+            let work = Work {
+                fate: self.network.pick(&[Fate::Succeeds, Fate::Succeeds, Fate::IsRefused]),
+                resource: self.network.pick(&KEYS).to_owned(),
+                ..Work::new(&format!("w{}", self.ids.len()), kind)
+            };
+            self.submit(self.network.pick(&[BROKEN, HEALTHY]), &work);
+            let next = self.network.after(1, pause_max).min(until);
+            self.run_for(next.saturating_sub(self.network.now()));
+        }
+    }
+
+    /// Checks that a process commits a change of each key within a few seconds.
+    fn use_every_key(&mut self, process: usize, invariant: &str) {
+        let told = KEYS.map(|key| {
+            let id = format!("{key}-in-{process}");
+            let work = Work { resource: key.to_owned(), ..Work::new(&id, Kind::Transaction) };
+            (key, self.submit(process, &work))
+        });
+        self.run_for(Duration::from_secs(3));
+        for (key, told) in told {
+            let kind = told.get().and_then(Result::ok).map(|it| it.outcome.kind);
+            if kind != Some(OutcomeKind::Committed) {
+                self.network.fail(format!("{invariant}: {key}: {kind:?}"));
+            }
+        }
+    }
+}
+
+fn play(world: &mut World, dependency: Dependency) {
+    let dependencies = world.separate_dependencies();
+    // Without the journal, a process cannot know how to finish what is tied to it.
+    world.servers[1].is_untied.set(dependency == Dependency::Journal);
+    world.start(HEALTHY);
+    world.run_for(Duration::from_secs(2));
+    world.start(BROKEN);
+    world.run_for(Duration::from_secs(2));
+    world.work_for(Duration::from_secs(1), 100);
+    world.lose(BROKEN, dependency);
+    let lost_at = world.network.now();
+    if dependency == Dependency::Consensus && world.network.chance(20) {
+        world.network.count("short outages");
+        world.work_for(Duration::from_secs(15), 2_000);
+    } else {
+        if dependency == Dependency::Locks || world.network.chance(20) {
+            // The half-broken process is the only one that can adopt this work.
+            world.crash(HEALTHY);
+            world.run_for(Duration::from_secs(5));
+            world.start(HEALTHY);
+        }
+        world.work_for((lost_at + WAIT_MAX).saturating_sub(world.network.now()), 2_000);
+        world.use_every_key(HEALTHY, BLOCKED);
+    }
+    world.end_faults();
+    world.run_for(Duration::from_secs(15));
+    world.use_every_key(BROKEN, "the process has not returned");
+    if world.network.times("short outages") > 0 && world.network.times("adoptions") > 0 {
+        world.network.fail("a short outage has moved work".to_owned());
+    }
+    for (id, decision) in lock(&dependencies.decisions).iter() {
+        if world.facts(id).and_then(|it| it.decision).is_some_and(|it| it != *decision) {
+            world.network.fail(format!("the journal contradicts the decision of {id}"));
+        }
+    }
+}
+
+fn run(dependency: Dependency, seed: u64, bug: Option<Bug>, is_traced: bool) -> Report {
+    simulate(seed, (bug, is_traced), move |world| play(world, dependency))
+}
+
+fn check_loss_of(dependency: Dependency, happens: &[&str]) {
+    let first = first_seed();
+    let seeds = first..first + from_environment("SEEDS").unwrap_or(sized(30, 300));
+    check(seeds, happens, |seed, is_traced| run(dependency, seed, None, is_traced));
+    let run = |seed, bug, is_traced| run(dependency, seed, bug, is_traced);
+    assert!(is_caught(Bug::NeverStepsAside, BLOCKED, 0..50, run));
+}
+
+#[test]
+fn a_process_without_the_journal_blocks_nobody() {
+    check_loss_of(Dependency::Journal, &["adoptions"]);
+}
+
+#[test]
+fn a_process_without_the_consensus_service_blocks_nobody() {
+    check_loss_of(Dependency::Consensus, &["adoptions", "short outages"]);
+}
+
+#[test]
+fn a_process_without_the_lock_server_blocks_nobody() {
+    check_loss_of(Dependency::Locks, &["adoptions"]);
+}
 
 /// The number of a coordination's locks, and how many of them belong to the session of process 0.
 fn locks_of(world: &mut World, work: &Work) -> (usize, usize) {

@@ -5,7 +5,7 @@
 //! can finish the transaction while that process is alive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
@@ -46,6 +46,10 @@ pub(super) struct Server {
     pub(super) is_down: Flag,
     /// Calls take seconds to arrive.
     pub(super) is_slow: Flag,
+    /// Any process can finish a prepared transaction, also in the second store.
+    pub(super) is_untied: Flag,
+    /// A separate cluster, in which every change must have its lock.
+    pub(super) separate_locks: OnceLock<Arc<Cluster>>,
     network: Arc<Network>,
     cluster: Arc<Cluster>,
     by_hand: Arc<Mutex<ByHand>>,
@@ -65,6 +69,8 @@ impl Server {
             tied_to,
             is_down,
             is_slow: Flag::default(),
+            is_untied: Flag::default(),
+            separate_locks: OnceLock::new(),
             network,
             cluster,
             by_hand,
@@ -91,7 +97,7 @@ impl Server {
     fn prepare(&self, host: &Arc<Host>, call: PrepareCall) -> Vote {
         let id = call.id().clone();
         let vote = at_once(|reply| self.store.prepare(call, reply));
-        if vote == Vote::Commit && self.name == STORES[1] {
+        if vote == Vote::Commit && self.name == STORES[1] && !self.is_untied.is_on() {
             lock(&self.tied_to).insert(id, Arc::clone(host));
         }
         vote
@@ -132,9 +138,9 @@ impl Server {
     ) -> T {
         let before = self.variant(id);
         let answer = at_once(call);
-        let leader = self.cluster.leader();
+        let leader = self.separate_locks.get().unwrap_or(&self.cluster).leader();
         let needs_lock = self.variant(id) != before
-            && leader.began_locked.contains(id)
+            && (leader.began_locked.contains(id) || self.separate_locks.get().is_some())
             && !lock(&self.by_hand).resolved.contains(id);
         if needs_lock {
             let locks = leader.exclusive_locks(id);

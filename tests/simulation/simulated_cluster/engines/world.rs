@@ -13,6 +13,7 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::workflow::dispatcher::{DROPPED, queue_id};
 
 use super::checks::{self, Facts};
+use super::dependencies::Dependencies;
 use super::log::{Cluster, EPOCH, Node};
 use super::network::{Host, Network, Report, Weather};
 use super::process::{Adapters, Process};
@@ -41,6 +42,8 @@ pub(super) struct World {
     pub(super) workflows: Arc<Workflows>,
     /// The index of a process that has a journal of its own, and that journal.
     pub(super) separate: Option<(usize, Arc<Cluster>)>,
+    /// Set if the locks and the decisions are not in the journal's cluster.
+    pub(super) dependencies: Option<Arc<Dependencies>>,
     /// The nodes of crashed processes, whose proposals are still in flight.
     dead_nodes: Vec<Arc<Node>>,
     starts: u32,
@@ -89,6 +92,7 @@ impl World {
             model: None,
             workflows: Workflows::new(Arc::clone(&network), Arc::clone(&cluster)),
             separate: None,
+            dependencies: None,
             network,
             cluster,
             by_hand,
@@ -101,14 +105,16 @@ impl World {
         self.starts += 1;
         let name = format!("p{index}.{}", self.starts);
         self.network.note(|| format!("{name} starts"));
-        let setting = (self.options.clone(), self.network.now());
+        let service = self.dependencies.as_ref().map(|_| Dependencies::record_of(&name));
+        let setting = (Options { service, ..self.options.clone() }, self.network.now());
         if self.processes.len() <= index {
             self.processes.resize_with(index + 1, || None);
         }
         let separate = self.separate.as_ref().filter(|(own, _)| *own == index).map(|(_, it)| it);
-        let connect = |host: &Arc<Host>| match &self.model {
-            Some(model) => model.adapters(host, &self.servers, separate.is_some()),
-            None => self.workflows.connect(host, Adapters::of(host, &self.servers)),
+        let connect = |host: &Arc<Host>| match (&self.model, &self.dependencies) {
+            (Some(model), _) => model.adapters(host, &self.servers, separate.is_some()),
+            (_, Some(dependencies)) => dependencies.adapters(host, &self.servers),
+            _ => self.workflows.connect(host, Adapters::of(host, &self.servers)),
         };
         let process = Process::start(&name, separate.unwrap_or(&self.cluster), connect, setting);
         process.coordinator.change_run_settings(Workflows::configure);
@@ -119,8 +125,8 @@ impl World {
         if let Some(process) = self.processes[index].take() {
             self.network.count("crashes");
             self.network.note(|| format!("{} crashes", process.host.instance));
-            process.node.is_stalled.set(false);
-            self.dead_nodes.push(Arc::clone(&process.node));
+            process.nodes().for_each(|node| node.is_stalled.set(false));
+            self.dead_nodes.extend(process.nodes().cloned());
         }
     }
 
@@ -178,10 +184,11 @@ impl World {
         let now = self.network.now();
         simulated::switch_process(EPOCH + now, (1, 1));
         self.dead_nodes.retain(|node| node.has_outgoing());
-        let nodes = self.processes.iter().flatten().map(|process| &process.node);
+        let nodes = self.processes.iter().flatten().flat_map(Process::nodes);
         self.dead_nodes.iter().chain(nodes).for_each(|node| node.send());
         self.cluster.tick();
         self.separate.iter().for_each(|(_, cluster)| cluster.tick());
+        self.dependencies.iter().for_each(|it| it.lock_server.tick());
         if let Some(model) = &self.model {
             model.tick(self);
         }
@@ -220,6 +227,7 @@ impl World {
         self.network.set_weather(Weather::default());
         self.model.iter().for_each(|model| model.is_calm.set(true));
         self.workflows.end_faults();
+        self.dependencies.iter().for_each(|it| lock(&it.without_consensus).clear());
         self.servers.iter().for_each(|server| server.is_down.set(false));
         for index in 0..self.processes.len() {
             if self.processes[index].as_ref().is_none_or(|it| it.host.is_closing.is_on()) {
@@ -228,8 +236,10 @@ impl World {
             }
             let process = self.process(index);
             process.is_paused = false;
-            process.node.is_cut_off.set(false);
-            process.node.is_stalled.set(false);
+            for node in process.nodes() {
+                node.is_cut_off.set(false);
+                node.is_stalled.set(false);
+            }
         }
     }
 
@@ -256,7 +266,8 @@ impl World {
         if let Some(id) = self.ids.iter().find(is_open) {
             return Some(format!("{id} is open: {:?}", self.facts(id)));
         }
-        if let Some(lock) = self.cluster.leader().replica.lock_table().status(None).first() {
+        let lock_server = self.dependencies.as_ref().map_or(&self.cluster, |it| &it.lock_server);
+        if let Some(lock) = lock_server.leader().replica.lock_table().status(None).first() {
             return Some(format!("{} has a lock on {}", lock.requester, lock.resource));
         }
         for server in &self.servers {

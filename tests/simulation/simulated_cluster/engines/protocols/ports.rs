@@ -74,6 +74,7 @@ impl Model {
         let is_wrapped = matches!(self.protocol, Protocol::Transaction | Protocol::Eventual);
         Adapters {
             wrap_journal: is_wrapped.then_some(wrap),
+            lock_server: None,
             has_locks: self.has_locks && !self.has(Flaw::NoLocks),
             stores: if is_separate { separate } else { common }.iter().map(store).collect(),
             consensus: self.has_consensus.then(|| port(&servers[0]) as _),
