@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use tokio::runtime::RuntimeFlavor;
 use tokio::time::{sleep, timeout};
 
 use crate::base::reply::answer_of;
@@ -20,7 +21,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::workflow::level::Level;
 use crate::participants::SUBCLASS_IDENTITY;
 use crate::protocol::service_record::ServiceRecord;
-use crate::protocol::stepping_aside::{Dependency, can_relieve};
+use crate::protocol::stepping_aside::can_relieve;
 
 use crate::engine::Coordinator;
 use crate::engine::core::{Core, Message, Submission};
@@ -86,7 +87,7 @@ impl Services {
 /// Records the service, and keeps the comparison current. Blocks.
 pub(crate) fn start(core: &Arc<Core>) {
     let Some(own) = core.own_record() else { return };
-    core.ports.runtime.block_on(async {
+    let first_read = async {
         // Only the server knows whether it has the journal's own lock table.
         if own.kind == "postgres"
             && own.space.is_none()
@@ -102,7 +103,11 @@ pub(crate) fn start(core: &Arc<Core>) {
                 tracing::warn!(%error, "could not record this service's lock manager");
             }
         }
-    });
+    };
+    // Nothing would drive a runtime without threads in the meantime.
+    if core.ports.runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+        core.ports.runtime.block_on(first_read);
+    }
     core.ports.runtime.spawn_boxed(watch(Arc::downgrade(core)));
 }
 
@@ -167,7 +172,6 @@ impl Core {
         let mut findings = lock(&self.services.0);
         findings.recorded = records.iter().find(|it| it.id == own.id).cloned();
         findings.others = records.iter().filter(|it| it.id != own.id).cloned().collect();
-        findings.others.iter().for_each(|other| self.note_half_broken(other));
         findings.protected.clear();
         for other in records.iter().filter(|it| own.has_other_locks_than(it)) {
             let why = own.describe_difference(other);
@@ -179,18 +183,6 @@ impl Core {
             }
         }
         Ok(records.iter().any(|other| !other.stores_protected_by(&own).is_empty()))
-    }
-
-    /// Lists a service that cannot reach a dependency, for operators on other machines.
-    fn note_half_broken(&self, other: &ServiceRecord) {
-        let subject = format!("the service in process {}", other.name);
-        let is_lacked = |it: &Dependency| other.lacks.iter().any(|name| name == it.as_str());
-        let Some(dependency) = Dependency::ALL.into_iter().find(is_lacked) else {
-            return self.waits.clear(&subject);
-        };
-        let cause = format!("it cannot reach {}", dependency.label());
-        let remedy = "restore its connection; until then, it leaves its work to healthy services";
-        self.waits.note(&subject, &cause, remedy, Duration::from_secs(QUIET_INTERVALS + 5));
     }
 
     /// Submits a request again after a new read, because the other service may have closed.

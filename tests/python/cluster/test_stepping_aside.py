@@ -21,6 +21,8 @@ from unanimity import (
     RaftConsensusService,
     durable,
 )
+from unanimity._base.ids import this_process
+from unanimity._operate.control import deployment
 from waiting import until
 
 STORES = ["left", "right"]
@@ -203,6 +205,33 @@ async def test_a_service_without_the_cluster_hands_over_its_work_and_returns(wor
         world.cut.clear()
         assert (await waiting).success
         await until(c.ready, "the return of c")
+
+
+@pytest.mark.long
+async def test_another_machine_names_the_service_its_dependency_and_its_keys(world, monkeypatch):
+    async with world:
+        await world.start("abc", has_cluster=True)
+        sent = await world.hold("ada", SAGA)
+        world.cut.add(("c", "consensus"))
+        monkeypatch.setattr(deployment, "running_services", lambda *_, **__: [])
+        journal = json.loads((world.folder / "a.yaml").read_text())["coordination_service"]
+
+        def look():
+            with closing(deployment.Deployment(journal["journal"])) as elsewhere:
+                return [str(it) for it in elsewhere.problems()], elsewhere.open_work(0).stuck
+
+        async def is_reported():
+            return (await asyncio.to_thread(look))[0]
+
+        await until(is_reported, "the report", SECONDS)
+        (problem,), stuck = await asyncio.to_thread(look)
+        cause = f"the service in process {this_process()} cannot reach the cluster"
+        assert problem.endswith(cause)
+        assert {it.why for it in stuck} == {f"{cause}, and keeps left/ada, right/ada locked"}
+        assert "ada" in [it.coordination_id for it in stuck]
+        world.cut.clear()
+        world.open_gates()
+        await sent
 
 
 @pytest.mark.long

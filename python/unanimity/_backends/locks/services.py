@@ -40,6 +40,7 @@ class ServiceRecord:
     root: str | None
     space: str | None
     is_default: bool
+    lacks: Sequence[str]
 
 
 def new_record(manager: object, is_default: bool, stores: Mapping[str, object]) -> str:
@@ -72,7 +73,7 @@ def new_record(manager: object, is_default: bool, stores: Mapping[str, object]) 
 
 def parse(rows: Iterable[Sequence[str]]) -> list[ServiceRecord]:
     """Convert the result of `services()`."""
-    found = ({**json.loads(text), "instance": instance} for instance, text in rows)
+    found = ({"lacks": (), **json.loads(text), "instance": instance} for instance, text in rows)
     return [ServiceRecord(*(it[field.name] for field in fields(ServiceRecord))) for it in found]
 
 

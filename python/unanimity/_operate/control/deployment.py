@@ -42,7 +42,7 @@ from ..._workflows.client.step_records import describe_or_step
 from ..._workflows.replay.recorded_values import plain
 from .client import ServiceClient, running_services
 from .cluster import status_of_cluster
-from .health import read_health
+from .health import cut_off_services, read_health
 from .local_sockets import NODE
 from .locks import Locks, read_locks
 from .redriving import parked_steps, plan_of
@@ -240,10 +240,13 @@ class Deployment:
     def problems(self) -> list[Problem]:
         """List the dependencies that are unavailable."""
         services: dict[str, Service] = {}
+        remote: list[Problem] = []
         # The callers report a journal that cannot be read.
         with suppress(UnanimityError, OSError):
             services = self.services()
-        return read_health(self.config, services.values())
+            found = cut_off_services(self.reader)
+            remote = [problem for record, problem in found if record.instance not in services]
+        return [*read_health(self.config, services.values()), *remote]
 
     def cluster(self) -> ClusterStatus | None:
         """Query the configured nodes, or else a service's own node."""

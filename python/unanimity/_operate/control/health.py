@@ -1,7 +1,8 @@
 """The health of a deployment, as `doctor`, the console and `Inspector` see it.
 
 The services on this machine report their own. If none does, the servers that the configuration
-names are probed from here. Invariant: nothing is written to a server.
+names are probed from here. Services elsewhere note in the journal what they cannot reach.
+Invariant: nothing is written to a server.
 """
 
 from __future__ import annotations
@@ -14,17 +15,23 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from ..._backends.locks.services import ServiceRecord, parse
 from ..._config.node import has_cluster
 from ..._coordination.builders import event_bus_of, is_shared, lock_manager_of
-from ..._exceptions import ConfigError, ConsensusError
-from ..._observe.health import Problem, distinct, name_of, probed, problems_of_members
+from ..._exceptions import ConfigError, ConsensusError, UnanimityError
+from ..._observe.health import Part, Problem, distinct, name_of, probed, problems_of_members
 from .cluster import status_of_cluster
 
 if TYPE_CHECKING:
     from ..._config import CoordinationConfig
-    from .deployment import Service
+    from .deployment import Reader, Service
 
 _NATS_PORT = 4222
+_LABELS: dict[Part, str] = {
+    "journal": "the journal",
+    "consensus": "the cluster",
+    "lock_manager": "the lock server",
+}
 
 
 def read_health(config: CoordinationConfig | None, services: Iterable[Service]) -> list[Problem]:
@@ -34,6 +41,20 @@ def read_health(config: CoordinationConfig | None, services: Iterable[Service]) 
     if reports or config is None:
         return distinct(Problem(*row) for report in reports for row in report)
     return asyncio.run(_probe_configured(config))
+
+
+def cut_off_services(reader: Reader) -> list[tuple[ServiceRecord, Problem]]:
+    """List the live services, on any machine, that report a dependency as unreachable."""
+    records: list[ServiceRecord] = []
+    # The callers report a journal that cannot be read.
+    with suppress(UnanimityError):
+        records = parse(reader.services() or ())
+    return [
+        (it, Problem(part, label, f"the service in process {it.process} cannot reach {label}"))
+        for it in records
+        for part, label in _LABELS.items()
+        if part in it.lacks
+    ]
 
 
 async def _probe_configured(config: CoordinationConfig) -> list[Problem]:

@@ -52,16 +52,19 @@ from ..._workflows.client.run_listing import (
     run_filter,
     summary_of,
 )
+from .health import cut_off_services
 from .losses import stuck_by_losses
 from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
+    from ..._backends.locks import LockInfo
     from .deployment import Reader, Service
 
 _Schedules = list[tuple[dict[str, Any], ScheduleSummary]]
 AFTER_SECONDS = 30.0
 # A schedule may be this late while processes are merely busy.
 _SCHEDULE_LAG_SECONDS = 2.0
+_KEYS_MAX = 10
 OPEN_MAX = 10_000
 """The default read limit of these functions, as in version 0.1.0. Commands pass ALL instead."""
 # The states in which a coordination is expected to make progress.
@@ -196,10 +199,9 @@ def find_open_work(
             if (stall := found._stall())
         ]
     vague = {it.coordination_id for it in stuck if it.kind in _VAGUE}
-    noted = [
-        it for it in _noted(running, after_seconds, vague) if only_id in (None, it.coordination_id)
-    ]
-    stuck = _with_causes(stuck, noted)
+    noted = [*_cut_off(reader, records, vague)] if owners else []
+    noted += _noted(running, after_seconds, vague)
+    stuck = _with_causes(stuck, [it for it in noted if only_id in (None, it.coordination_id)])
     if only is None:
         stuck += _dropped(reader, most)
         stuck += [_entry(*it) for it in stuck_by_losses(reader)]
@@ -278,6 +280,30 @@ def _noted(
                 if age >= after_seconds or subject in known:
                     since = datetime.now(timezone.utc) - timedelta(seconds=age)
                     yield _entry(subject, "blocked", since, "waiting", cause, remedy)
+
+
+def _cut_off(
+    reader: Reader, records: list[CoordinationRecord], known: Collection[str]
+) -> Iterator[Stuck]:
+    """Yield the services that cannot reach a dependency, and those of `known` that they drive."""
+    step = "restore its connection; until then, it leaves its work to healthy services"
+    for service, problem in cut_off_services(reader):
+        own = {it.coordination_id: it for it in records if it.owner == service.instance}
+        locks: list[LockInfo] = []
+        # A reader that is a service asks the lock server, which it may not reach either.
+        with suppress(UnanimityError):
+            locks = reader.locks() if own else []
+        held = (it for it in locks if it.requester_id in own and it.state != "waiting")
+        keys = {
+            it.resource_id
+            for it in held
+            if it.resource_id not in own[it.requester_id].participating_stores
+        }
+        blocked = f", and keeps {', '.join(sorted(keys)[:_KEYS_MAX])} locked" if keys else ""
+        entry = partial(_entry, state="blocked", kind="waiting", why=problem.error + blocked)
+        yield entry(f"process {service.process}", since=datetime.now(timezone.utc), step=step)
+        for id in own.keys() & set(known):
+            yield entry(id, since=own[id].updated_at, step=step)
 
 
 def _with_causes(stuck: list[Stuck], noted: list[Stuck]) -> list[Stuck]:
