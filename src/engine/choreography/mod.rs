@@ -181,6 +181,8 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             core.subscriptions.takers.add(name, subscription(kind.clone(), Some(kind), handler))
         })
         .collect();
+    // The service may have stepped aside before the first saga.
+    core.review_takers();
     if bus.has_partitions() && !hops.is_empty() {
         core.ports.runtime.spawn_boxed(set_aside::run(Weak::clone(&weak), Arc::clone(bus)));
     }
