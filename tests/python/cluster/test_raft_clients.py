@@ -122,6 +122,28 @@ async def test_a_client_does_not_use_a_new_cluster_of_the_same_name(tmp_path: Pa
                 await client.get_consensus_status("t1")
 
 
+async def test_a_client_does_not_use_a_new_cluster_whose_node_it_takes_over(
+    tmp_path: Path, caplog
+) -> None:
+    with RaftCluster(tmp_path, "a") as cluster:
+        node, folder = cluster.nodes["a"], tmp_path / "a"
+        assert cluster.leader().decide("t0", "COMMIT", {})
+        node.kill()
+        folder.rename(tmp_path / "replacement")
+        node.start()
+        cluster.leader()
+        async with RaftConsensusService(**node.options) as sibling:
+            await until(lambda: sibling.propose_coordination_decision("t1", "COMMIT", {}))
+            node.stop()
+            folder.rename(tmp_path / "original")
+            node.kill()
+            (tmp_path / "replacement").rename(folder)
+            await until(lambda: sibling.state != "client" or "its own node" in caplog.text)
+            assert not await sibling.propose_coordination_decision("t1", "ABORT", {})
+            with pytest.raises(NoQuorum, match="another cluster of the same name"):
+                await sibling.get_consensus_status("t1")
+
+
 @pytest.mark.parametrize("ending", ["kill", "close"])
 def test_one_sibling_takes_the_node_over_with_its_data(tmp_path: Path, ending: str) -> None:
     cluster = RaftCluster(tmp_path, "a", **CALM)
@@ -278,8 +300,7 @@ async def test_a_service_becomes_a_client_if_its_node_is_rejected_later(
     tmp_path: Path, ledgers
 ) -> None:
     with RaftCluster(tmp_path, **CALM) as cluster:
-        # The data of a node that has missed the bootstrap may not be recorded yet.
-        victim = cluster.leader()
+        victim = cluster.others(cluster.leader())[-1]
         others = cluster.others(victim)
         assert victim.decide("t0", "COMMIT", {})
         cluster.close()

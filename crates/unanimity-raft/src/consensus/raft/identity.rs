@@ -3,6 +3,7 @@
 //! Data from another node or cluster, or in a newer format, is never opened. A Raft node that used
 //! another node's votes and log would break the guarantees of both.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -28,6 +29,9 @@ pub(super) struct Identity {
     /// Version 0.1.0 does not write this field, and ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     incarnation: Option<Incarnation>,
+    /// See `node::first_contacts`. Releases up to 0.4.0 ignore this field, and drop it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    first_contacts: BTreeMap<String, Incarnation>,
 }
 
 #[derive(Deserialize)]
@@ -38,7 +42,7 @@ struct FormatOnly {
 impl Identity {
     pub(super) fn new(cluster: &str, node: &str) -> Self {
         let (cluster, node) = (cluster.to_owned(), node.to_owned());
-        Self { format: FORMAT, cluster, node, incarnation: None }
+        Self { format: FORMAT, cluster, node, incarnation: None, first_contacts: BTreeMap::new() }
     }
 
     /// The tag that marks this node's log segments.
@@ -66,18 +70,38 @@ impl Identity {
         folder: &Path,
         recorded: Option<Incarnation>,
     ) -> Result<Incarnation, RaftError> {
-        let last = self.read(folder)?.and_then(|found| found.incarnation);
-        let next = match (last, recorded) {
+        let found = self.read(folder)?.unwrap_or_else(|| self.clone());
+        let next = match (found.incarnation, recorded) {
             (Some(last), Some(recorded)) if recorded.continues(last) => recorded.next(),
             (Some(last), _) => return Ok(last.with_current_rules()),
             (None, Some(recorded)) => recorded.next(),
             (None, None) => Incarnation::first(),
         };
         let written = next.and_then(|next| {
-            Self { incarnation: Some(next), ..self.clone() }.write(folder)?;
+            Self { incarnation: Some(next), ..found }.write(folder)?;
             Ok(next)
         });
         written.map_err(|error| RaftError::io(&folder.join(NAME), error))
+    }
+
+    pub(super) fn first_contacts(
+        &self,
+        folder: &Path,
+    ) -> Result<BTreeMap<String, Incarnation>, RaftError> {
+        Ok(self.read(folder)?.map(|found| found.first_contacts).unwrap_or_default())
+    }
+
+    pub(super) fn add_first_contact(
+        &self,
+        folder: &Path,
+        id: &str,
+        incarnation: Incarnation,
+    ) -> Result<(), RaftError> {
+        let path = folder.join(NAME);
+        let missing = || RaftError::io(&path, io::ErrorKind::NotFound.into());
+        let mut found = self.read(folder)?.ok_or_else(missing)?;
+        found.first_contacts.insert(id.to_owned(), incarnation);
+        found.write(folder).map_err(|error| RaftError::io(&path, error))
     }
 
     /// Whether the directory has this node's data.

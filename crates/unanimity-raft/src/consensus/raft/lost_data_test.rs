@@ -150,6 +150,34 @@ async fn a_late_node_that_loses_its_folder_before_it_is_recorded_is_refused() {
     cluster.close().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_late_node_is_refused_even_if_the_others_restart_before_they_record_it() {
+    let mut cluster = Cluster::on_disk();
+    cluster.start("a", &ALL).await;
+    cluster.start("b", &ALL).await;
+    let head = cluster.leader().await;
+    let (leader, other) = (Arc::clone(cluster.node(&head)), cluster.others(&head)[0].to_owned());
+    let changing = leader.inner.membership_changes.read().await;
+    // The late node's acknowledgement is needed for this decision.
+    cluster.crash(&other).await;
+    cluster.start("c", &ALL).await;
+    assert_eq!(stands(&leader, "x", Commit).await, Commit);
+    assert_eq!(leader.inner.recorded("c"), None);
+    cluster.crash(&head).await;
+    cluster.crash("c").await;
+    drop(changing);
+    empty(&cluster, "c");
+    // The first restart gives the node a new incarnation, which must not erase what it knows.
+    cluster.start(&head, &ALL).await;
+    cluster.crash(&head).await;
+    cluster.start(&head, &ALL).await;
+    let emptied = cluster.start("c", &ALL).await;
+    assert!(stopped(&emptied).await.contains("remove-node c"));
+    cluster.start(&other, &ALL).await;
+    assert_eq!(stands(cluster.node(&other), "x", Abort).await, Commit);
+    cluster.close().await;
+}
+
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use super::archive::ArchiveRows;
 use super::incarnation::Incarnation;
 use super::large_appends::LargeAppends;
 use super::message::{Answer, Request, Route};
+use super::node::FirstContacts;
 use super::state_machine::{Applied, needs_archive, pack_complete, run_blocking};
 use super::transport::{PeerAddress, Transport, TransportError};
 use super::types::{Member, Number, Snapshot, Types, Vote, number};
@@ -40,6 +42,7 @@ const SIMULATED_READ_AHEAD: usize = 1_000;
 pub(super) struct Peers {
     pub(super) transport: Arc<dyn Transport>,
     incarnation: Option<Incarnation>,
+    pub(super) first_contacts: Arc<FirstContacts>,
     configured: Arc<BTreeMap<Number, PeerAddress>>,
     /// The reason for the last failure, by node id.
     failures: Arc<Mutex<BTreeMap<String, String>>>,
@@ -52,14 +55,15 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn new(
         transport: Arc<dyn Transport>,
-        incarnation: Option<Incarnation>,
+        (incarnation, first_contacts): (Option<Incarnation>, FirstContacts),
         nodes: &[PeerAddress],
         retry_pause: Duration,
         applied: Arc<Applied>,
     ) -> Self {
         let configured = nodes.iter().map(|node| (number(&node.id), node.clone())).collect();
         let (configured, failures) = (Arc::new(configured), Arc::default());
-        Self { transport, incarnation, configured, failures, retry_pause, applied }
+        let first_contacts = Arc::new(first_contacts);
+        Self { transport, incarnation, first_contacts, configured, failures, retry_pause, applied }
     }
 
     pub(super) fn address_of(
@@ -140,7 +144,13 @@ impl RaftNetworkFactory<Types> for Peers {
     async fn new_client(&mut self, target: Number, node: &Member) -> Peer {
         let address =
             self.address_of(target, Some(node)).unwrap_or_else(|| PeerAddress::from(node));
-        let link = Link { peers: self.clone(), target, address, incarnation: node.incarnation };
+        let link = Link {
+            peers: self.clone(),
+            target,
+            address,
+            incarnation: node.incarnation,
+            has_none: AtomicBool::new(self.incarnation.is_none()),
+        };
         Peer { link: Arc::new(link), large: LargeAppends::new() }
     }
 }
@@ -158,9 +168,27 @@ struct Link {
     address: PeerAddress,
     /// The recorded incarnation. Only votes and acknowledgements from this incarnation count.
     incarnation: Option<Incarnation>,
+    /// Whether either node is known to have no incarnation, so that there is no need to ask.
+    has_none: AtomicBool,
 }
 
 impl Link {
+    /// Calls the node, which must still have the data with which it was recorded or first met.
+    async fn send(&self, request: Request, timeout: Duration) -> Result<Answer, TransportError> {
+        let (to, contacts) = (&self.address, &self.peers.first_contacts);
+        let mut expected = self.incarnation.or_else(|| contacts.of(&to.id));
+        if expected.is_none()
+            && !self.has_none.load(Ordering::Relaxed)
+            && let Answer::Hello { incarnation, .. } =
+                self.peers.call(to, Request::Hello, timeout).await?
+        {
+            self.has_none.store(incarnation.is_none(), Ordering::Relaxed);
+            let noted = incarnation.map(|it| contacts.note(&to.id, it)).transpose();
+            expected = noted.map_err(|error| TransportError::Unreachable(error.to_string()))?;
+        }
+        self.peers.call_incarnation(to, expected, request, timeout).await
+    }
+
     /// Sends the rows that the node's archive is missing. A node without an archive receives them
     /// in the snapshot.
     async fn send_archive(
@@ -205,9 +233,7 @@ impl Link {
     }
 
     async fn ask(&self, request: Request, option: &RPCOption) -> Result<Answer, String> {
-        let (to, timeout) = (&self.address, option.hard_ttl());
-        let answer = self.peers.call_incarnation(to, self.incarnation, request, timeout).await;
-        answer.map_err(|error| error.to_string())
+        self.send(request, option.hard_ttl()).await.map_err(|error| error.to_string())
     }
 }
 
@@ -239,9 +265,7 @@ impl Link {
         request: Request,
         timeout: Duration,
     ) -> Result<Answer, CallError<E>> {
-        let to = &self.address;
-        let called = self.peers.call_incarnation(to, self.incarnation, request, timeout).await;
-        called.map_err(|error| match error {
+        self.send(request, timeout).await.map_err(|error| match error {
             // After a timeout, openraft retries without a delay.
             TransportError::Timeout(_) => RPCError::Network(NetworkError::new(&error)),
             other => RPCError::Unreachable(Unreachable::new(&other)),

@@ -5,7 +5,7 @@
 //! ran it has exited, and a service whose node has stopped becomes a client. Invariants:
 //! - A node is taken over only with the exclusive lock on the `data_dir` that it has just used. A
 //!   suspended process keeps that lock, and a node in memory has none.
-//! - A process opens its node at most once.
+//! - A process opens its node at most once, and keeps its cluster when it changes its role.
 
 pub(super) mod decisions;
 pub(super) mod protocol;
@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use self::decisions::{DecisionCall, Outcome, as_proposal, verdict_of};
-use self::remote::Remote;
+use self::remote::{OTHER_CLUSTER, Remote};
 use self::start::{Options, POLL_INTERVAL, Started};
 use super::error::RaftError;
 use super::node::{RaftNode, State};
@@ -165,7 +165,7 @@ impl ClusterAccess {
         }
         match stop_reason(node) {
             Some(reason) if needs_node => return Err(RaftError::Stopped(reason).into()),
-            Some(reason) => self.become_client(&reason)?,
+            Some(reason) => self.become_client(&reason, None)?,
             None => {}
         }
         self.outlives_node.send_replace(!needs_node);
@@ -204,7 +204,7 @@ impl ClusterAccess {
         self.follow().await;
     }
 
-    /// Returns false if the node stops first.
+    /// Returns false if the node stops first, or belongs to another cluster than the client's.
     async fn switch_once_usable(self: &Arc<Self>, node: &Arc<RaftNode>) -> bool {
         let (inner, id) = (&node.inner, &self.options.raft.node_id);
         let _ = timeout(ACCEPTANCE_PATIENCE, inner.check_acceptance()).await;
@@ -214,6 +214,11 @@ impl ClusterAccess {
                 return false;
             }
             if inner.has_member(id) && inner.leader().is_some() {
+                if matches!(self.route(), Route::Client(it) if it.is_foreign(inner.birth())) {
+                    let reason = OTHER_CLUSTER;
+                    tracing::error!(node = %id, reason, "this process cannot use its own node");
+                    return false;
+                }
                 self.use_node(node);
                 return true;
             }
@@ -261,13 +266,14 @@ impl ClusterAccess {
     async fn outlive(&self, node: &RaftNode) {
         node.inner.ended().await;
         let _ = self.outlives_node.subscribe().wait_for(|it| *it).await;
-        if let Some(Err(error)) = stop_reason(node).map(|reason| self.become_client(&reason)) {
+        let change = |reason: String| self.become_client(&reason, node.inner.birth());
+        if let Some(Err(error)) = stop_reason(node).map(change) {
             tracing::error!(%error, "could not continue as a client of the cluster");
         }
     }
 
-    fn become_client(&self, reason: &str) -> Result<(), SetupError> {
-        let remote = Route::Client(self.options.remote()?);
+    fn become_client(&self, reason: &str, birth: Option<u64>) -> Result<(), SetupError> {
+        let remote = Route::Client(self.options.remote(birth)?);
         let has_changed = self.route.send_if_modified(|route| {
             let is_node = matches!(route, Route::Node(_));
             if is_node {

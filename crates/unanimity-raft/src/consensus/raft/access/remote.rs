@@ -31,6 +31,9 @@ const READ_FACTOR: u32 = 2;
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
 const RECENT_MAX: usize = 1_000;
 
+pub(super) const OTHER_CLUSTER: &str = "it belongs to another cluster of the same name; if the \
+    cluster was replaced on purpose, restart this process";
+
 /// Why a node did not execute a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failure {
@@ -64,15 +67,21 @@ struct Known {
 }
 
 impl Remote {
-    pub(super) fn new(options: RaftOptions, network: Network) -> Self {
+    /// `birth` is that of the cluster which this process has used so far, if any.
+    pub(super) fn new(options: RaftOptions, network: Network, birth: Option<u64>) -> Self {
         Self {
             options,
             network,
-            birth: OnceLock::new(),
+            birth: birth.map(OnceLock::from).unwrap_or_default(),
             target: watch::Sender::new(None),
             known: Mutex::default(),
             recent: Mutex::default(),
         }
+    }
+
+    /// Whether this client has met a different cluster than the one with this birth.
+    pub(super) fn is_foreign(&self, birth: Option<u64>) -> bool {
+        self.birth.get().zip(birth).is_some_and(|(own, other)| *own != other)
     }
 
     /// The configured nodes and the other members, starting with the target.
@@ -315,9 +324,5 @@ impl Remote {
 }
 
 fn other_cluster() -> Failure {
-    Failure::Refused(
-        "it belongs to another cluster of the same name; if the cluster was replaced on purpose, \
-         restart this process"
-            .to_owned(),
-    )
+    Failure::Refused(OTHER_CLUSTER.to_owned())
 }

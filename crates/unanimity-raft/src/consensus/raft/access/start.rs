@@ -44,7 +44,7 @@ pub(super) enum Started {
 impl Options {
     pub(super) async fn start(&mut self, role: Role) -> Result<Started, AccessError> {
         if role == Role::Client {
-            let remote = self.remote()?;
+            let remote = self.remote(None)?;
             return if is_refused(&remote).await {
                 Err(self.client_error(&remote))
             } else {
@@ -106,7 +106,7 @@ impl Options {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let (remote, takes_over) = (self.remote()?, has_same_data && role == Role::Worker);
+            let (remote, takes_over) = (self.remote(None)?, has_same_data && role == Role::Worker);
             if !is_refused(&remote).await {
                 self.warn_if_stopped(&remote).await;
                 return Ok(Started::Client { remote, takes_over });
@@ -134,9 +134,9 @@ impl Options {
         }
     }
 
-    pub(super) fn remote(&self) -> Result<Arc<Remote>, SetupError> {
+    pub(super) fn remote(&self, birth: Option<u64>) -> Result<Arc<Remote>, SetupError> {
         let network = Network::of_client(self.transport.clone(), self.runtime.clone())?;
-        Ok(Arc::new(Remote::new(self.raft.clone(), network)))
+        Ok(Arc::new(Remote::new(self.raft.clone(), network, birth)))
     }
 
     /// Whether `data_dir` has this node's data.

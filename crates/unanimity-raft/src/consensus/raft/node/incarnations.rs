@@ -126,7 +126,8 @@ impl Inner {
     /// promises before it is recorded, so until then the one that this node has seen counts.
     pub(in crate::consensus::raft) fn expected(&self, id: &str) -> Option<Incarnation> {
         let recorded = self.membership().membership().get_node(&number(id))?.incarnation;
-        recorded.or_else(|| lock(&self.last_incarnations).get(id).copied())
+        let first = recorded.or_else(|| self.peers.first_contacts.of(id));
+        first.or_else(|| lock(&self.last_incarnations).get(id).copied())
     }
 
     fn is_recorded(&self) -> bool {
@@ -148,8 +149,9 @@ impl Inner {
         let mut unrecorded = BTreeMap::new();
         for (number, member) in self.membership().nodes() {
             let is_self = *number == self.me;
-            let last =
-                if is_self { self.incarnation } else { last_incarnations.get(&member.id).copied() };
+            let first = || self.peers.first_contacts.of(&member.id);
+            let seen = last_incarnations.get(&member.id).copied().or_else(first);
+            let last = if is_self { self.incarnation } else { seen };
             if let Some(last) = last
                 && member.incarnation.is_none_or(|known| last.supersedes(known))
             {
@@ -190,6 +192,13 @@ impl Inner {
         {
             // Keep the first directory, which the leader is about to record.
             return Some(lost_data_message(from));
+        }
+        if recorded.is_none()
+            && self.has_member(from)
+            && !self.state.borrow().has_ended()
+            && let Err(error) = self.peers.first_contacts.note(from, incarnation)
+        {
+            return Some(error.to_string());
         }
         let is_new = {
             let mut last_incarnations = lock(&self.last_incarnations);

@@ -3,14 +3,15 @@
 //! The caller supplies the transport, and passes the node's handler to it. Each part runs as a
 //! task: `proposer` sends this process's calls, `leader` writes entries, `reader` determines which
 //! entry a read must wait for, `health` monitors the quorum, `elections` prevents needless ones,
-//! `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data.
-//! Invariants:
+//! `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data, with the
+//! help of `first_contacts`. Invariants:
 //! - A call returns immediately. Every wait is bounded, and ends when the node stops.
 //! - A process has at most one proposal in flight. Later calls are batched into the next one.
 //! - When `close` returns, all tasks have exited and the data directory is unlocked.
 
 mod bootstrap;
 mod elections;
+mod first_contacts;
 mod health;
 mod incarnations;
 pub(super) mod leader;
@@ -29,6 +30,7 @@ use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
+pub(super) use self::first_contacts::FirstContacts;
 use self::leader::SubmittedProposal;
 use self::queue::Queue;
 pub(super) use self::reader::read_index;
@@ -282,13 +284,20 @@ impl RaftNode {
         options.check()?;
         let config = Arc::new(options.openraft()?);
         let instance = new_instance(&options.node_id)?;
-        let (mut log, state, incarnation) = open_storage(&options, instance.clone()).await?;
+        let (mut log, state, incarnation, contacts) =
+            open_storage(&options, instance.clone()).await?;
         if let Some(data_dir) = &options.data_dir {
             bootstrap::recover(data_dir, &options.node_id, &mut log, state.applied()).await?;
         }
         let (me, applied) = (number(&options.node_id), Arc::clone(state.applied()));
         let pause = options.election_timeout / 10;
-        let peers = Peers::new(transport, incarnation, &options.nodes, pause, Arc::clone(&applied));
+        let peers = Peers::new(
+            transport,
+            (incarnation, contacts),
+            &options.nodes,
+            pause,
+            Arc::clone(&applied),
+        );
         let resumed = log.last_as_leader(me);
         let raft = Raft::new(me, config, peers.clone(), log.clone(), state).await;
         let raft = raft.map_err(|error| RaftError::Stopped(error.to_string()))?;
@@ -387,7 +396,7 @@ impl Drop for RaftNode {
 async fn open_storage(
     options: &RaftOptions,
     instance: InstanceId,
-) -> Result<(LogStore, StateMachine, Option<Incarnation>), RaftError> {
+) -> Result<(LogStore, StateMachine, Option<Incarnation>, FirstContacts), RaftError> {
     let identity = Identity::new(options.cluster.as_str(), &options.node_id);
     let Some(data_dir) = options.data_dir.clone() else {
         tracing::warn!(
@@ -396,7 +405,8 @@ async fn open_storage(
              restart can lose committed decisions; set data_dir in production"
         );
         let state = StateMachine::open(None, instance)?;
-        return Ok((LogStore::in_memory().purging_covered(state.covered()), state, None));
+        let log = LogStore::in_memory().purging_covered(state.covered());
+        return Ok((log, state, None, FirstContacts::default()));
     };
     let me = number(&options.node_id);
     let work = move || {
@@ -413,7 +423,8 @@ async fn open_storage(
         let membership = log.membership().unwrap_or_else(|| state.applied().membership());
         let recorded = membership.get_node(&me).and_then(|member| member.incarnation);
         let incarnation = identity.start(&data_dir, recorded)?;
-        Ok((log.purging_covered(covered), state, Some(incarnation)))
+        let contacts = FirstContacts::open(identity, data_dir)?;
+        Ok((log.purging_covered(covered), state, Some(incarnation), contacts))
     };
     if crate::base::simulated::is_on() {
         return work();
