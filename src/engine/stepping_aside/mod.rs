@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::base::sync::lock;
 use crate::consensus::DecisionStatus;
-use crate::journal::{JournalError, StoredCoordination};
+use crate::journal::JournalError;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::lock::{LockError, LockInfo, ResourceId};
 use crate::model::record::Reason;
@@ -99,11 +99,10 @@ impl Core {
         let id = CoordinationId::new(PROBED).expect("the id is valid");
         match (dependency, &self.ports.consensus, &self.ports.locks) {
             (Dependency::Journal, ..) => {
-                let reply =
-                    self.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                        core.probed(Dependency::Journal, found.is_ok());
-                    });
-                self.ports.journal.find_states(vec![id], reply);
+                let reply = self.reply(|core, response: Result<(), JournalError>| {
+                    core.probed(Dependency::Journal, response.is_ok());
+                });
+                self.ports.journal.ping(id, reply);
             }
             (Dependency::Consensus, Some(consensus), _) => {
                 let reply = self.reply(|core, status: DecisionStatus| {

@@ -70,6 +70,8 @@ class World(AsyncExitStack):
         super().__init__()
         self.folder, self.postgres, self.zookeeper = folder, postgres, zookeeper
         self.cut, self.calls, self.gates, self.services = set(), Counter(), {}, {}
+        # A connection waits while it is sending these bytes.
+        self.slow = b""
 
     async def link(self, target, *routes):
         async def pump(reader, writer):
@@ -77,7 +79,7 @@ class World(AsyncExitStack):
             with suppress(OSError), closing(writer):
                 while True:
                     data = await reader.read(1 << 16)
-                    while self.cut.intersection(routes):
+                    while self.cut.intersection(routes) or (self.slow and self.slow in data):
                         await asyncio.sleep(0.05)
                     if not data:
                         return
@@ -92,7 +94,7 @@ class World(AsyncExitStack):
         self.callback(server.close)
         return server.sockets[0].getsockname()[1]
 
-    async def start(self, names, has_cluster=False, **options):
+    async def start(self, names, has_cluster=False, settings=(), **options):
         dsn, nodes = self.postgres.dsn(self.postgres.create_database()), {}
         ports = dict(zip(names, free_ports(len(names)), strict=True))
         for own in names if has_cluster else ():
@@ -116,6 +118,7 @@ class World(AsyncExitStack):
                 "journal": dsn.replace(f":{self.postgres.port}", f":{journal}"),
                 "lock_manager": {"zookeeper": zookeeper},
                 "timeouts": {"drain_seconds": 1},
+                **dict(settings),
             }
             file = self.folder / f"{own}.yaml"
             file.write_text(json.dumps({"coordination_service": config}))
@@ -343,6 +346,24 @@ async def test_a_service_without_the_lock_server_leaves_the_steps_on_the_bus(wor
         world.cut.clear()
         await world.commit("c", "ada")
         await until(c.ready, "the return of c")
+
+
+@pytest.mark.long
+async def test_a_service_whose_readers_are_all_busy_does_not_step_aside(world):
+    pool = {"connection_pool": {"min_connections": 3, "max_connections": 3}}
+    async with world:
+        (c,) = await world.start("c", settings={"database": pool})
+        engine, sent = await c._ready(), await world.hold("ada", SAGA)
+        world.slow = b"a-slow-query"
+        queries = [asyncio.ensure_future(c.history(store="a-slow-query")) for _ in range(3)]
+        # Each query occupies the only reader until its timeout of 15 seconds.
+        while not queries[1].done():
+            assert not engine.unreachable()
+            await asyncio.wait(queries[1:2], timeout=0.2)
+        world.slow = b""
+        await asyncio.gather(*queries, return_exceptions=True)
+        world.open_gates()
+        assert (await sent).success
 
 
 async def test_the_server_has_keepalives_before_and_after_a_transaction(postgres, make_service):

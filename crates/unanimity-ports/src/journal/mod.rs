@@ -734,6 +734,13 @@ pub trait Journal: Send + Sync {
         reply.send(Ok(()));
     }
 
+    /// Checks that the journal responds, if necessary by looking up an `unused` id. Unlike a query,
+    /// it does not wait for a free reader.
+    fn ping(&self, unused: CoordinationId, reply: JournalReply<()>) {
+        let responded = |found: Result<Vec<StoredCoordination>, JournalError>| found.map(drop);
+        self.find_states(vec![unused], reply.from_answer(responded));
+    }
+
     /// Whether the journal has stopped permanently, so that it must be reopened to accept writes.
     fn has_ended(&self) -> bool {
         false

@@ -609,6 +609,10 @@ impl Journal for SqliteJournal {
         self.submit(reply, |writer, reply| reply.send(writer.probe()));
     }
 
+    fn ping(&self, _: CoordinationId, reply: JournalReply<()>) {
+        self.submit_current(reply, |_, reply| reply.send(Ok(())));
+    }
+
     fn has_ended(&self) -> bool {
         self.queue.is_shut()
     }

@@ -16,6 +16,18 @@ use crate::participants::{ParticipantError, Rows};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Why an attempt has failed.
+enum Failure {
+    NoConnection(String),
+    Query(QueryError),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Self::Query(reason.into())
+    }
+}
+
 /// A query, and the conditions that stop it.
 pub(super) struct Query {
     statement: String,
@@ -49,25 +61,27 @@ impl Query {
     /// Runs the query in a separate transaction.
     pub(super) async fn run<D: Dialect>(&self, store: &Store<D>) -> Result<Rows, ParticipantError> {
         let mut rows = self.attempt(store).await;
-        if D::REPEATS_LOST_QUERY && rows.as_ref().is_err_and(|error| error.is_lost) {
+        if D::REPEATS_LOST_QUERY && matches!(&rows, Err(Failure::Query(it)) if it.is_lost) {
             store.pool.drop_idle();
             rows = self.attempt(store).await;
         }
-        let QueryError { reason, is_lost } = match rows {
+        let (reason, is_outage) = match rows {
             Ok(rows) => return Ok(rows),
-            Err(error) => error,
+            Err(Failure::Query(QueryError { reason, is_lost })) => (reason, is_lost),
+            // Another attempt to connect would only repeat the wait.
+            Err(Failure::NoConnection(reason)) => (reason, !store.pool.is_closed()),
         };
         let is_away = !self.until.is_cancelled()
-            && (is_lost || with_default_timeout(store.pool.connector.open()).await.is_err());
+            && (is_outage || with_default_timeout(store.pool.connector.open()).await.is_err());
         Err(ParticipantError { is_away, ..store.error("fetch from", &reason) })
     }
 
-    async fn attempt<D: Dialect>(&self, store: &Store<D>) -> Result<Rows, QueryError> {
+    async fn attempt<D: Dialect>(&self, store: &Store<D>) -> Result<Rows, Failure> {
         self.check::<D>()?;
         let mut stopped = pin!(self.stopped());
         let mut lease = tokio::select! {
             biased;
-            lease = store.pool.lease(Purpose::Work) => lease?,
+            lease = store.pool.lease(Purpose::Work) => lease.map_err(Failure::NoConnection)?,
             () = &mut stopped => return Err(self.why_stopped().into()),
         };
         let key = Some(D::cancel_key(&mut lease));
@@ -78,7 +92,7 @@ impl Query {
             lease.discard();
             return Err(self.why_stopped().into());
         }
-        rows?
+        rows?.map_err(Failure::Query)
     }
 
     /// Runs the query in the transaction of a snapshot. Closes it if the server does not respond.

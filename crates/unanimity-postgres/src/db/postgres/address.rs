@@ -18,9 +18,10 @@ use crate::db::tls::{Authorities, ClientSettings, SettingNames};
 
 /// The default connection timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Firewalls and load balancers drop connections that have been idle for a few minutes.
+/// Detects a server that vanishes while a response is pending, as soon as [`UNACKNOWLEDGED_MAX`]
+/// does for a request. The server's kernel responds to the probes, however slow a statement is.
 const KEEPALIVE: Keepalive =
-    Keepalive { idle: Duration::from_secs(60), interval: Duration::from_secs(10), probes: 3 };
+    Keepalive { idle: Duration::from_secs(6), interval: Duration::from_secs(3), probes: 3 };
 
 /// How long sent data may remain unacknowledged. Without a limit, TCP backs off for up to two
 /// minutes before retransmitting, even if the server came back long before.

@@ -250,6 +250,14 @@ pub(super) fn known_pooler(server: &Server) -> Option<Route> {
     links.map(|link| link.route).find(|route| *route != Route::Direct)
 }
 
+/// Closes this process's links to a server, which fails their pending statements.
+pub fn close_links_to(server: &Server) {
+    let links: Vec<_> = lock(&OPEN).iter().filter_map(|entry| entry.link_to(server)).collect();
+    for link in links {
+        link.close();
+    }
+}
+
 /// Polls a connection's driver until the connection closes. The caller spawns this as a task.
 pub async fn drive(driver: ConnectionDriver) {
     drive_and_notify(driver, Arc::default()).await;

@@ -34,7 +34,7 @@ pub use self::connection::{
 };
 pub use self::consensus_log::ConsensusLog;
 pub use self::demand::Demand;
-pub use self::link::{Traffic, drive};
+pub use self::link::{Traffic, close_links_to, drive};
 pub use self::own_session::{Route, check_own_session};
 pub use self::search_path::{DEFAULT_PATH, SearchPath, schema_of_sql};
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, rows_of};

@@ -148,6 +148,7 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
         match renewed {
             Ok(()) => {
                 renewed_at = beat_at;
+                inner.silence.end();
                 inner.report_health(HealthSource::Heartbeat, None);
             }
             // The table is locked, as by REINDEX. The shared connection waits only briefly.

@@ -11,7 +11,7 @@
 //! batch, `tails` appends to busy queues and locks contended rows, `notifications` announces
 //! messages to other processes, and `horizon` warns about transactions that hold back vacuum.
 //! `read_only` serves the queries of a journal without a writer. `polling` replaces notifications
-//! behind a pooler.
+//! behind a pooler, and `silence` detects a server that has vanished.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -174,7 +174,8 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     runtime.block_on(async {
         let heartbeats = instances::run(inner, opened.joined, opened.additions);
         let streams = reader::run_streams(inner, asked);
-        tokio::join!(writing, reader.run(received), streams, heartbeats, polling::run(inner));
+        let (polls, silence) = (polling::run(inner), writing::silence::run(inner));
+        tokio::join!(writing, reader.run(received), streams, heartbeats, polls, silence);
     });
     *lock(&inner.borrowed) = None;
     inner.queue.drain(&JournalError::Closed);
@@ -427,6 +428,11 @@ impl Journal for PostgresJournal {
             Some(error) => reply.send(Err(error)),
             None => self.inner.queue.submit(Request::Probe(reply)),
         }
+    }
+
+    fn ping(&self, unused: CoordinationId, reply: JournalReply<()>) {
+        let reply = reply.from_answer(|found: Result<bool, JournalError>| found.map(drop));
+        self.inner.queue.submit(Request::IsUnused(unused, reply));
     }
 
     fn has_ended(&self) -> bool {

@@ -210,6 +210,9 @@ async fn with_retries<T>(
                 | StorageError::NoResponse(_)
                 | StorageError::Aborted
         );
+        if let Some(silence) = inner.silence.error().filter(|_| is_temporary) {
+            return Err(silence.at(inner.label()));
+        }
         if !is_temporary || Instant::now() >= until || inner.queue.is_shut() {
             return Err(error.at(inner.label()));
         }

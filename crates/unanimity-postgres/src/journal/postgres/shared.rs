@@ -16,6 +16,7 @@ use super::options::PostgresJournalOptions;
 use super::polling::Polls;
 use super::reader::lookups::Lookups;
 use super::writing::queue::{Queue, Request};
+use super::writing::silence::Silence;
 use crate::base::sync::lock;
 use crate::db::instance::mint_instance_id;
 use crate::db::postgres::{
@@ -59,6 +60,7 @@ pub(crate) struct Inner {
     pub(crate) lookups: Lookups,
     pub(crate) woken: Arc<Woken>,
     pub(crate) polls: Polls,
+    pub(crate) silence: Silence,
     /// The process's shared connection, once a query has borrowed it.
     pub(crate) borrowed: Mutex<Option<Connection>>,
     /// Whether this process has tried to create the index for reads of the stores.
@@ -104,6 +106,7 @@ impl Inner {
             lookups: Lookups::default(),
             woken: Arc::default(),
             polls: Polls::default(),
+            silence: Silence::default(),
             borrowed: Mutex::new(None),
             has_tried_index: AtomicBool::new(false),
             has_foreign_changes: AtomicBool::new(false),
@@ -176,13 +179,14 @@ impl Inner {
         if let Some(open) = lock(&self.borrowed).as_ref().filter(|it| !it.client.is_closed()) {
             return Ok(open.guest(&options, limit));
         }
-        let shared = Connection::shared(&self.server, &options, Traffic::Requests).await?;
-        let shared = Self::confirmed(shared).await?;
+        let shared = Connection::shared(&self.server, &options, Traffic::Requests);
+        let shared = Self::confirmed(self.silence.interrupts(Box::pin(shared)).await?).await?;
         Ok(lock(&self.borrowed).insert(shared).guest(&options, limit))
     }
 
     async fn open_confirmed(&self, options: &ConnectionOptions) -> Result<Connection> {
-        let mut connection = Connection::open(&self.server, options).await?;
+        let opening = Box::pin(Connection::open(&self.server, options));
+        let mut connection = self.silence.interrupts(opening).await?;
         if self.options.is_read_only {
             connection.set_read_only().await?;
             return Ok(connection);

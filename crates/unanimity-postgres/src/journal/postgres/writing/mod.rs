@@ -4,6 +4,7 @@ pub(super) mod batch;
 pub(super) mod events;
 pub(super) mod queue;
 pub(super) mod rewind;
+pub(super) mod silence;
 pub(super) mod statement;
 pub(super) mod tails;
 pub(super) mod validation;

@@ -158,6 +158,7 @@ impl<'a> Writer<'a> {
             self.in_flight.clear();
             match attempted {
                 Ok(answers) => {
+                    self.inner.silence.end();
                     if self.backoff.take().is_some() {
                         self.inner.report_health(HealthSource::Writer, None);
                     }
@@ -579,7 +580,8 @@ impl<'a> Writer<'a> {
     }
 
     fn back_off(&mut self, error: &StorageError) {
-        let error = error.at(self.inner.label());
+        let silence = self.inner.silence.error();
+        let error = silence.as_ref().unwrap_or(error).at(self.inner.label());
         self.connection = None;
         let now = Instant::now();
         let (since, mut delays) = match &self.backoff {
@@ -590,10 +592,12 @@ impl<'a> Writer<'a> {
             }
             Some(backoff) => (backoff.since, backoff.delays),
         };
-        if now.duration_since(since) >= self.inner.options.patience {
+        // A silence has already lasted that long.
+        if silence.is_some() || now.duration_since(since) >= self.inner.options.patience {
             self.fail_pending(&error);
         }
-        let retry_at = now + delays.advance();
+        // During a silence, an attempt does not reach the network.
+        let retry_at = now + if silence.is_some() { RETRY_DELAY_INITIAL } else { delays.advance() };
         self.backoff = Some(Outage { error, since, delays, retry_at });
     }
 
@@ -771,6 +775,7 @@ impl<'a> Writer<'a> {
         };
         self.connection.take_if(|_| adopted.is_err());
         let adopted = adopted.map_err(|error| error.at(self.inner.label()))?;
+        self.inner.silence.end();
         self.last_commit.note(adopted.iter().map(|(it, _)| (&*it.stored, it.version)));
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {

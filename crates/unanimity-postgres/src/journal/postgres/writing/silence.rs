@@ -1,0 +1,102 @@
+//! Detects a server that has vanished without closing its connections.
+//!
+//! Otherwise a request would wait for the timeouts of a statement, a connection and a lookup in
+//! turn. Invariants: a server is silent only if it confirms no heartbeat or commit, and does not
+//! respond to a new connection either, so a slow or overloaded one is not. Only the time during
+//! which this process was running counts. A silence looks like broken connections, so it needs no
+//! separate recovery.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use crate::db::postgres::{ServerError, close_links_to, is_full};
+use crate::journal::postgres::error::{Result, StorageError};
+use crate::journal::postgres::shared::Inner;
+
+/// The number of heartbeat intervals without a response after which a new connection is tried.
+const DOUBT_AFTER: u32 = 2;
+/// The most that a suspension of this process adds to a silence, and the delay between attempts.
+const STEP: Duration = Duration::from_millis(500);
+
+/// Whether the server is silent.
+#[derive(Default)]
+pub(crate) struct Silence {
+    heard: Notify,
+    error: watch::Sender<Option<StorageError>>,
+}
+
+impl Silence {
+    /// Notes that the server has responded.
+    pub(crate) fn end(&self) {
+        self.error.send_if_modified(|it| it.take().is_some());
+        self.heard.notify_one();
+    }
+
+    /// The error for callers, while the server is silent.
+    pub(crate) fn error(&self) -> Option<StorageError> {
+        self.error.borrow().clone()
+    }
+
+    /// Opens a connection, unless the server is or becomes silent.
+    pub(crate) async fn interrupts<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut errors = self.error.subscribe();
+        let silent = async { errors.wait_for(Option::is_some).await.ok()?.clone() };
+        tokio::select! {
+            biased;
+            Some(error) = silent => Err(error),
+            opened = open => opened,
+        }
+    }
+}
+
+/// Watches the server until the writer exits.
+pub(crate) async fn run(inner: &Inner) {
+    let mut ended = inner.has_writer_exited.subscribe();
+    loop {
+        tokio::select! {
+            biased;
+            _ = ended.wait_for(|ended| *ended) => return,
+            () = inner.silence.heard.notified() => {}
+            () = investigate(inner) => inner.silence.end(),
+        }
+    }
+}
+
+/// Returns once the server responds to a new connection, and declares a silence if that is late.
+async fn investigate(inner: &Inner) {
+    let options = &inner.options;
+    let doubt = options.heartbeat * DOUBT_AFTER;
+    sleep(doubt).await;
+    let failure = RefCell::new(None);
+    let connect = async {
+        while let Some(error) = inner.server.connect().await.err().filter(|it| !is_response(it)) {
+            failure.replace(Some(error.message));
+            sleep(STEP).await;
+        }
+    };
+    let declare = async {
+        let (mut silence, limit) = (doubt, options.patience.max(options.heartbeat_timeout));
+        while silence < limit.max(doubt * 2) {
+            sleep(STEP).await;
+            silence += STEP;
+        }
+        let cause = failure.take().map_or_else(String::new, |it| format!(" ({it})"));
+        let message = format!("the server has not responded for {} s{cause}", silence.as_secs());
+        inner.silence.error.send_replace(Some(StorageError::Unavailable(message)));
+        close_links_to(&inner.server);
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        biased;
+        () = Box::pin(connect) => {}
+        () = declare => {}
+    }
+}
+
+/// Whether the server itself has rejected a connection.
+fn is_response(error: &ServerError) -> bool {
+    !error.code.is_empty() || error.is_refusal || is_full(&error.message)
+}
