@@ -19,6 +19,7 @@ from cluster import cluster
 from measure import Case, Row, main, run_callers
 from plain_stores import coordination_id
 
+from cases.deployment_locks import PipelinedLocks
 from cases.deployment_scripts import PlainScript, TunedScript
 from unanimity import (
     AbortResult,
@@ -99,11 +100,13 @@ async def plain(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
 
 
 async def tuned(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
-    """Group commit on one connection, and one ZooKeeper transaction for all locks."""
+    """Group commit on one connection, and pipelined requests to ZooKeeper."""
     asyncpg: Any = importlib.import_module("asyncpg")
     connection = await asyncpg.connect(case.databases[0])
     stack.push_async_callback(connection.close)
-    script = TunedScript(stores, connection, _kazoo(case, stack))
+    locks = await PipelinedLocks.connect(case.databases[1])
+    stack.push_async_callback(locks.close)
+    script = TunedScript(stores, connection, locks)
     await script.create_table()
     stack.callback(asyncio.ensure_future(script.write()).cancel)
     return script.transact

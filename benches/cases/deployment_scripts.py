@@ -10,6 +10,8 @@ from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any
 
+from cases.deployment_locks import PipelinedLocks
+
 Operations = list[dict[str, Any]]
 
 _TABLE = """
@@ -110,11 +112,10 @@ class PlainScript(_Script):
 class TunedScript(_Script):
     """Waits for two round trips: the locks together with the begin, and the decision."""
 
-    def __init__(self, stores: Mapping[str, Any], connection: Any, client: Any) -> None:
-        """Take one asyncpg connection, and a kazoo client."""
+    def __init__(self, stores: Mapping[str, Any], connection: Any, locks: PipelinedLocks) -> None:
+        """Take one asyncpg connection, and one ZooKeeper session."""
         super().__init__(stores, connection)
-        self._client, self._loop = client, asyncio.get_running_loop()
-        self._parents: set[str] = set()
+        self._locks, self._loop = locks, asyncio.get_running_loop()
         self._begun: dict[str, str] = {}
         self._advanced: list[str] = []
         self._written: asyncio.Future[None] = self._loop.create_future()
@@ -129,56 +130,27 @@ class TunedScript(_Script):
             begun, advanced, written = self._begun, self._advanced, self._written
             self._begun, self._advanced, self._written = {}, [], self._loop.create_future()
             values = (self._names, list(begun), list(begun.values()), advanced)
-            await self._database.execute(_BATCH, *values)
-            written.set_result(None)
+            try:
+                if await self._database.execute(_BATCH, *values) != f"UPDATE {len(advanced)}":
+                    raise RuntimeError("a transaction was aborted")
+            except Exception as error:
+                written.set_exception(error)
+            else:
+                written.set_result(None)
 
     async def transact(self, id: str, operations: Operations) -> None:
         """Run a transaction. Its end and its release are not awaited."""
         self._begun[id] = json.dumps(operations)
         begun = self._next_write()
-        nodes = await self._lock([f"/tuned/{it}" for it in _lock_names(operations)])
+        nodes = await self._locks.acquire(_lock_names(operations), id)
         await begun
         await self._prepare(id, operations)
         self._advanced.append(id)
         await self._next_write()
         await self._commit(id)
         self._advanced.append(id)
-        release = self._client.transaction()
-        for node in nodes:
-            release.delete(node)
-        release.commit_async()
+        self._locks.release(nodes)
 
     def _next_write(self) -> asyncio.Future[None]:
         self._is_needed.set()
         return self._written
-
-    async def _lock(self, parents: list[str]) -> list[str]:
-        """Join all queues atomically, so that they have the same order."""
-        joining = self._client.transaction()
-        for parent in parents:
-            if parent not in self._parents:
-                self._client.ensure_path(parent)
-                self._parents.add(parent)
-            joining.create(f"{parent}/node", ephemeral=True, sequence=True)
-        created = self._future_of(joining.commit_async())
-        queues = [self._future_of(self._client.get_children_async(it)) for it in parents]
-        nodes: list[str] = await created
-        for parent, node, queue in zip(parents, nodes, queues, strict=True):
-            # No holder gives up, so the lock is free when the node ahead is gone.
-            if ahead := [it for it in await queue if f"{parent}/{it}" < node]:
-                await self._await_deletion(f"{parent}/{max(ahead)}")
-        return nodes
-
-    async def _await_deletion(self, path: str) -> None:
-        is_gone = asyncio.Event()
-        found = self._client.exists_async(path, lambda _: self._post(is_gone.set))
-        if await self._future_of(found):
-            await is_gone.wait()
-
-    def _future_of(self, result: Any) -> asyncio.Future[Any]:
-        future = self._loop.create_future()
-        result.rawlink(lambda _: self._post(lambda: future.set_result(result.get())))
-        return future
-
-    def _post(self, call: Callable[[], object]) -> None:
-        self._loop.call_soon_threadsafe(call)
