@@ -15,35 +15,42 @@ from unanimity import RaftConsensusService
 
 _ELECTION_MS = 1000
 _HEARTBEAT_MS = 100
-_IDS = ("a", "b", "c")
+IDS = ("a", "b", "c")
 _SECRET = "the secret of the benchmark"
 
 
 @contextlib.asynccontextmanager
 async def cluster(folder: Path, *, is_leader: bool = True) -> AsyncIterator[RaftConsensusService]:
     """Start the cluster, and yield the node of this process."""
-    nodes, leader = _addresses(), _IDS[0 if is_leader else 1]
+    nodes, leader = addresses(), IDS[0 if is_leader else 1]
     with _others(nodes, str(folder)):
-        async with _node(_IDS[0], nodes, str(folder)) as node:
-            # The first decision succeeds once there is a leader.
-            while not await node.propose_coordination_decision("begin", "COMMIT", {}):
-                await asyncio.sleep(0.05)
-            while node.leader_id != leader:
-                with contextlib.suppress(Exception):
-                    await node.transfer_leadership(leader)
-                await asyncio.sleep(0.2)
+        async with node_of(IDS[0], nodes, str(folder)) as node:
+            await await_leader(node, leader)
             yield node
 
 
-def _addresses() -> list[str]:
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in _IDS]
+async def await_leader(node: RaftConsensusService, leader: str) -> None:
+    """Make that node the leader."""
+    # The first decision succeeds once there is a leader.
+    while not await node.propose_coordination_decision("begin", "COMMIT", {}):
+        await asyncio.sleep(0.05)
+    while node.leader_id != leader:
+        with contextlib.suppress(Exception):
+            await node.transfer_leadership(leader)
+        await asyncio.sleep(0.2)
+
+
+def addresses() -> list[str]:
+    """Choose free ports for the nodes."""
+    probes = [socket.create_server(("127.0.0.1", 0)) for _ in IDS]
     ports = [probe.getsockname()[1] for probe in probes]
     for probe in probes:
         probe.close()
-    return [f"{name}=127.0.0.1:{port}" for name, port in zip(_IDS, ports, strict=True)]
+    return [f"{name}=127.0.0.1:{port}" for name, port in zip(IDS, ports, strict=True)]
 
 
-def _node(name: str, nodes: list[str], folder: str) -> RaftConsensusService:
+def node_of(name: str, nodes: list[str], folder: str) -> RaftConsensusService:
+    """Create one of the nodes."""
     return RaftConsensusService(
         name, nodes, _ELECTION_MS, _HEARTBEAT_MS, data_dir=f"{folder}/{name}", secret=_SECRET
     )
@@ -58,7 +65,7 @@ def _others(nodes: list[str], folder: str) -> Iterator[None]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
-        for name in _IDS[1:]
+        for name in IDS[1:]
     ]
     try:
         yield
@@ -68,7 +75,7 @@ def _others(nodes: list[str], folder: str) -> Iterator[None]:
 
 
 async def _serve(name: str, nodes: list[str], folder: str) -> None:
-    async with _node(name, nodes, folder):
+    async with node_of(name, nodes, folder):
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 

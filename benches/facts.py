@@ -49,6 +49,7 @@ def machine_facts(journals: Path) -> dict[str, Any]:
         "zookeeper": _zookeeper_version(),
         **{name: _version(name) for name in ("asyncpg", "sqlalchemy", "kazoo")},
         **{name: _peer_version(name) for name in ("dbos", "absurd-sdk", "restate-sdk")},
+        "eventsourcing": _peer_version("eventsourcing"),
         "chromadb": _peer_version("chromadb", CLIENTS),
         "restate": _restate_version(),
         "rustc": _output("rustc", "--version"),

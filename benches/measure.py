@@ -12,7 +12,7 @@ import asyncio
 import itertools
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -77,20 +77,20 @@ def arguments(subjects: list[str]) -> Case:
     )
 
 
-async def run_callers(case: Case, operation: Operation, helper: int | None = None) -> Row:
+async def run_callers(case: Case, operation: Operation, helpers: Sequence[int] = ()) -> Row:
     """Warm up, then measure `case.callers` callers for `case.seconds`.
 
-    `helper` is the id of another process whose CPU time is the client's.
+    `helpers` are the ids of other processes whose CPU time is the client's.
     """
     numbers = itertools.count()
     await _callers(case.callers, case.warm_up, operation, numbers)
     # Our own time is read last, because reading that of others takes milliseconds.
     server_cpu = server_cpu_seconds(case.postmaster)
-    cpu = server_cpu_seconds(helper) + time.process_time()
+    cpu = sum(map(server_cpu_seconds, helpers)) + time.process_time()
     started = time.perf_counter()
     latencies = await _callers(case.callers, case.seconds, operation, numbers)
     elapsed = time.perf_counter() - started
-    cpu = time.process_time() + server_cpu_seconds(helper) - cpu
+    cpu = time.process_time() + sum(map(server_cpu_seconds, helpers)) - cpu
     row = {
         "operations": len(latencies),
         "seconds": elapsed,

@@ -149,6 +149,53 @@ WORKLOADS = (
     _deployment("postgres", "PostgreSQL", {1: 0.8, 64: 2}, is_hot=False),
     _deployment("postgres", "PostgreSQL", {64: 0.6}, is_hot=True),
     Workload(
+        "deployment-types",
+        "The five coordination types on PostgreSQL, ZooKeeper and Raft",
+        tuple(
+            Subject(name, "cases.deployment_types", how)
+            for name, how in {
+                "two-phase commit": "one operation in each of two stores",
+                "orchestrated saga": "three steps in two stores",
+                "choreographed saga": "the same steps, which any of the services may execute",
+                "event sourcing": "one event with an expected version. The caller waits for a "
+                "projection that runs in its process",
+                "event sourcing, remote projection": "another service runs the projection. This "
+                "is the case for two of the three services",
+                "eventual consistency": "one operation in each of two stores. The caller waits "
+                "for both",
+            }.items()
+        ),
+        callers=(1, 64),
+        server="database and zookeeper",
+        warm_up=1,
+        note="Three processes each run a service and a Raft node, and the callers are in the "
+        'leader. Each caller has a separate key or stream, and requests "strong" consistency. The '
+        "Python stores only count their calls. The CPU time is that of all three processes; the "
+        "server's is PostgreSQL's, without ZooKeeper's.",
+    ),
+    Workload(
+        "append",
+        "Appending an event to a stream in PostgreSQL",
+        (
+            Subject(
+                _OURS,
+                "cases.deployment_types",
+                'one service runs requests with "eventual" consistency. It also feeds a '
+                "projection, for which the callers do not wait",
+            ),
+            Subject(
+                "eventsourcing",
+                "cases.append_eventsourcing",
+                "that package's `Application.save`, with a thread per caller, a pool of up to 20 "
+                "connections, and no projection. The aggregates stay in memory",
+                environment=PEERS,
+            ),
+        ),
+        callers=(1, 64),
+        server="database",
+        note="Each caller has a separate stream, and both systems check its expected version.",
+    ),
+    Workload(
         "order",
         "Workflows with typical values, on a journal in a file",
         (

@@ -91,7 +91,7 @@ async def in_worker(case: Case) -> Row:
         )
         try:
             await operation(0)
-            return await run_callers(case, operation, helper=process.pid)
+            return await run_callers(case, operation, [process.pid])
         finally:
             process.terminate()
             await process.wait()

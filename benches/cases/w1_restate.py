@@ -60,7 +60,7 @@ async def through_ingress(case: Case) -> Row:
         async with aiohttp.ClientSession(connector=connector, raise_for_status=True) as session:
             await _register(session, admin, f"http://127.0.0.1:{port}")
             await _wait_until_routed(session, ingress)
-            row = await run_callers(case, operation, helper=service.pid)
+            row = await run_callers(case, operation, [service.pid])
         service.communicate(str(ended))
     if service.returncode != 0:
         raise AssertionError("the service found that a step did not run once in each saga")

@@ -57,7 +57,8 @@ async def ours(case: Case) -> Row:
             await sender.send("listens", "next", True)
             await responses.acquire()
 
-        row = await run_callers(case, exchange, receiver.pid)
+        assert receiver.pid is not None
+        row = await run_callers(case, exchange, [receiver.pid])
         await sender.send("listens", "next", False)
     receiver.join()
     return row
