@@ -140,7 +140,7 @@ def page(facts: Row, rows: list[Row]) -> str:
 `make bench-growth` writes this page. Do not edit it by hand. It shows how the rate and the memory
 of one service change as one aspect of the workload grows. Unless a section says otherwise, the
 service has a SQLite journal with fsync and two native `MemoryStore`s. Each row is measured in a
-separate process. Figures are medians of {facts["rounds"]} runs, shown with the lowest and
+separate process. Figures are {_runs(facts["rounds"])}, shown with the lowest and
 the highest rate. Memory is the peak usage of the process, including the interpreter.
 
 | | |
@@ -150,6 +150,10 @@ the highest rate. Memory is the peak usage of the process, including the interpr
     cliff_list = ["", "## Bottlenecks", "", *(broken or ["None in these runs."]), ""]
     sections = [*(_section(rows, axis) for axis in AXES), *_beside(facts, rows)]
     return "\n".join([preface + "\n".join(lines), *cliff_list, *sections])
+
+
+def _runs(rounds: int) -> str:
+    return f"medians of {rounds} runs" if rounds > 1 else "those of a single run"
 
 
 def held_up(rows: list[Row]) -> list[str]:
@@ -195,7 +199,7 @@ def _beside(facts: Row, rows: list[Row]) -> list[str]:
     )
     if measured := facts.get("beside"):
         words += (
-            f"The figures are medians of {measured['rounds']} runs, measured on "
+            f"The figures are {_runs(measured['rounds'])}, measured on "
             f"{measured['date']} while other programs used {measured['others']:.1f} of "
             f"{facts['cores']} cores."
         )

@@ -72,7 +72,7 @@ Each run is a separate process. Within a table, the systems take turns on one ma
 and servers share its cores. Callers are tasks on one asyncio loop, each running one operation at a
 time. Journals and databases are on disk with fsync, and unanimity uses a file journal unless noted.
 
-Figures are medians of {rounds} runs after a warm-up. Rates are measured for at least {seconds:g} s,
+Figures are {runs} after a warm-up. Rates are measured for at least {seconds:g} s,
 with their range in parentheses. "CPU us" and "server CPU us" are the microseconds of processor
 time that the client and the server use per operation. `benchmarks.jsonl`, next to this page,
 records every run. `make bench` measures further workloads, such as queues and recovery.
@@ -200,7 +200,9 @@ def _case(row: dict[str, Any]) -> tuple[str, str, int]:
 def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     """Generate the page."""
     machine = [f"| {name} | {facts[name]} |" for name in _FACTS]
-    parts = [_PREFACE.format(**facts), "| machine and versions | |", "| --- | --- |", *machine, ""]
+    runs = f"medians of {facts['rounds']} runs" if facts["rounds"] > 1 else "those of a single run"
+    preface = _PREFACE.format(runs=runs, **facts)
+    parts = [preface, "| machine and versions | |", "| --- | --- |", *machine, ""]
     for title, workloads in SECTIONS.items():
         parts += [f"## {title}\n", *(_section(it, rows) for it in workloads)]
     return "\n".join(parts)
