@@ -3,6 +3,7 @@
     python benches/counts.py            # exits 1 where a path takes over 5 % more than is kept
     python benches/counts.py request    # only the paths with one of these words in their name
     python benches/counts.py --accept   # keeps what it counts, and writes `counts.md` of it
+    python benches/counts.py --against DIR   # compares with the release build of another checkout
 
 Unlike times, counts do not depend on machine load. They do depend on the compiler, the libraries
 and the interpreter, so the baseline records their versions, and differences are reported.
@@ -18,20 +19,20 @@ import json
 import os
 import platform
 import re
+import statistics
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+
+from counted_paths import ON_THE_LOOP, OPERATIONS, TABLES, TABLES_OPERATIONS
 
 _ROOT = Path(__file__).resolve().parent.parent
 _MORE_MAX = 0.05
-# With repetitions few enough for valgrind. A second run with twice as many isolates their cost.
-_REPLY_PATHS = {
-    "bridge: a reply": 2_000,
-    "bridge: a lock taken and released": 2_000,
-    "workflow: a number": 200,
-    "workflow: an order": 200,
-}
+_PYTHON_PATHS = (*ON_THE_LOOP, *TABLES)
+_TOTAL = re.compile(r"^totals: (\d+)", re.MULTILINE)
 _COLLECTED = re.compile(r"Collected : (\d+)")
 _HOW_TO_ACCEPT = "If the change is worth it, keep the new counts: make bench-counts ACCEPT=1"
 _PREFACE = """\
@@ -40,8 +41,8 @@ _PREFACE = """\
 `make bench-counts ACCEPT=1` writes this page. Do not edit it by hand. It lists the number of
 processor instructions that one operation takes in a release build, as counted by valgrind.
 Unlike times, these numbers do not depend on the load of the machine. `make bench-counts` repeats
-the count, and fails if an operation exceeds its figure by more than 5 %. The kernel and other
-threads are not included.
+the count, and fails if an operation exceeds its figure by more than 5 %. The kernel is not
+included, and neither are other threads, unless noted.
 
 - **rules**: the state machine alone, from start to end.
 - **engine**: a coordination over two stores in memory, with a journal that responds immediately.
@@ -51,8 +52,17 @@ threads are not included.
 - **request**, **decision record**, **end record**: checking a request; writing and reading
   JSON.
 - **bridge**: one `await` in Python, including the interpreter and asyncio.
-- **workflow**: a run of three steps on a journal in memory, including all threads. Their periodic
-  work is counted too, so count these on an idle machine.
+- **transaction**, **workflow**: the event loop's thread, for one transaction or one run of three
+  steps, on a journal in memory. Python's clock is stopped, so no periodic work is included.
+- **tables**: reading the records of such an operation from a file journal's log, and applying them
+  to its tables, in all threads. The records of 200 operations are applied together.
+
+For the bridge, transactions and workflows, the figure is the median of 55 operations.
+
+`BENCH="transaction engine"` counts only the paths with these words. `BENCH="--against DIR"`
+compares with another checkout instead of this page; run `make python RELEASE=1` there first.
+`BENCH="--pause 0.06"` blocks for 60 ms in each transaction and step, to check that no count depends
+on a timer.
 """
 
 Counts = dict[str, int]
@@ -66,13 +76,16 @@ def main() -> None:
     if given.counted:
         facts, counts = read_counts(given.counted)
     else:
-        facts, counts = _facts(), _count_all(given.words)
+        facts, counts = _facts(), _count_all(_ROOT, given.words, given.pause)
     if given.accept:
         kept_file.write_text(written(facts, counts))
         kept_file.with_suffix(".md").write_text(page(facts, counts))
         print(f"kept {len(counts)} paths in {kept_file}, and wrote the page beside it")
         return
-    kept_facts, kept = read_counts(kept_file)
+    if given.against:
+        kept_facts, kept = facts, _count_all(given.against.resolve(), given.words, given.pause)
+    else:
+        kept_facts, kept = read_counts(kept_file)
     kept = {path: count for path, count in kept.items() if _is_picked(path, given.words)}
     print(_screen_table(kept, counts))
     if troubles := troubles_of(kept, counts):
@@ -81,7 +94,7 @@ def main() -> None:
             for name, before in kept_facts.items()
             if facts.get(name, before) != before
         ]
-        sys.exit("\n".join(["", *troubles, _HOW_TO_ACCEPT]))
+        sys.exit("\n".join(["", *troubles, *([] if given.against else [_HOW_TO_ACCEPT])]))
 
 
 def _arguments() -> argparse.Namespace:
@@ -89,11 +102,18 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("words", nargs="*", metavar="WORD", help="count only paths with a WORD")
     parser.add_argument("--accept", action="store_true", help="keep what is counted")
     parser.add_argument("--counted", type=Path, help="a file of counts: nothing is counted")
+    parser.add_argument("--against", type=Path, help="compare with the build in this checkout")
+    parser.add_argument("--pause", type=float, default=0.0, help="seconds to block in each step")
     folder = _ROOT / "docs" / "internals"
     parser.add_argument("--folder", type=Path, default=folder, help="where counts are kept")
     given = parser.parse_args()
     if given.words and given.accept:
         parser.error("--accept keeps the counts of all paths; give no words with it")
+    if given.accept and (given.against or given.pause):
+        parser.error("--accept cannot be combined with --against or --pause")
+    # Otherwise the interpreter would find this checkout's package, and compare it with itself.
+    if given.against and not any(given.against.glob("python/unanimity/_engine*.so")):
+        parser.error(f"{given.against} has no built package; run `make python RELEASE=1` there")
     return given
 
 
@@ -112,21 +132,24 @@ def _version(text: str) -> str:
     return found[0] if found else text
 
 
-def _count_all(words: list[str]) -> Counts:
+def _count_all(checkout: Path, words: list[str], pause: float) -> Counts:
     """Count the selected paths, one per core at a time; parallelism does not affect the counts."""
-    # With the wheel's features, Cargo reuses the package's build.
-    bench = ["cargo", "bench", "--quiet", "--all-features", "--bench", "hot_path"]
-    listed = _output([*bench, "--", "list"])
-    program, *paths = [json.loads(line) for line in listed.splitlines()]
-    paths = [each for each in paths if _is_picked(each["path"], words)]
-    reply_paths = [path for path in _REPLY_PATHS if _is_picked(path, words)]
+    jobs = {}
+    # Listing the paths in Rust compiles them.
+    if not words or set(words) - {*_PYTHON_PATHS, *(it.split(":")[0] for it in _PYTHON_PATHS)}:
+        # With the wheel's features, Cargo reuses the package's build.
+        bench = ["cargo", "bench", "--quiet", "--all-features", "--bench", "hot_path"]
+        listed = _run([*bench, "--", "list"], checkout).stdout
+        first, *rows = [json.loads(line) for line in listed.splitlines()]
+        for row in rows:
+            path = row["path"]
+            jobs[path] = partial(_count_path, first["program"], path, row["operations"])
+    # Otherwise each process would compile the modules under valgrind.
+    _run([sys.executable, "-c", "import cases.replies, cases.order"], checkout)
+    jobs |= {path: partial(_count_in_python, checkout, path, pause) for path in _PYTHON_PATHS}
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as threads:
-        engine = threads.map(
-            lambda each: _count_path(program["program"], each["path"], each["operations"]), paths
-        )
-        replies = threads.map(_count_reply, reply_paths)
-        names = [each["path"] for each in paths]
-        return dict(zip([*names, *reply_paths], [*engine, *replies], strict=True))
+        begun = {path: threads.submit(job) for path, job in jobs.items() if _is_picked(path, words)}
+        return {path: count.result() for path, count in begun.items()}
 
 
 def _count_path(program: str, path: str, operations: int) -> int:
@@ -134,14 +157,28 @@ def _count_path(program: str, path: str, operations: int) -> int:
     return round(_collected([toggle, program, "run", path]) / operations)
 
 
-def _count_reply(path: str) -> int:
-    """Return the difference between two runs of one program, excluding startup and shutdown."""
-    python = [sys.executable, "-m", "cases.replies", path]
-    # Run without valgrind first, because the first run also compiles modules.
-    _output([*python, "1"])
-    replies = _REPLY_PATHS[path]
-    few, many = (_collected([*python, str(count)]) for count in (replies, 2 * replies))
-    return round((many - few) / replies)
+def _count_in_python(checkout: Path, path: str, pause: float) -> int:
+    command = [sys.executable, "-m", "cases.replies", path, str(pause)]
+    if path in TABLES:
+        # The first report covers the startup.
+        return round(_reports(command, checkout, 2)[1] / TABLES_OPERATIONS)
+    # With these options, each report covers only the calling thread.
+    options = ["--separate-threads=yes", "--zero-before=getsid"]
+    return round(statistics.median(_reports([*options, *command], checkout, OPERATIONS)))
+
+
+def _reports(command: list[str], checkout: Path, expected: int) -> list[int]:
+    """Return the instructions up to each call of `getpgrp`."""
+    with tempfile.TemporaryDirectory() as folder:
+        options = [f"--callgrind-out-file={folder}/part", "--dump-before=getpgrp"]
+        _run(["valgrind", "--tool=callgrind", *options, *command], checkout)
+        # Their names are `part.1`, or `part.1-01` with the number of a thread.
+        parts = Path(folder).glob("part.*")
+        in_order = sorted(parts, key=lambda it: int(it.suffix[1:].partition("-")[0]))
+        totals = [int(total) for it in in_order for total in _TOTAL.findall(it.read_text())]
+    if len(totals) != expected:
+        raise SystemExit(f"valgrind made {len(totals)} of {expected} reports: {' '.join(command)}")
+    return totals
 
 
 def _collected(command: list[str]) -> int:
@@ -157,11 +194,14 @@ def _output(command: list[str]) -> str:
     return _run(command).stdout.strip()
 
 
-def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
-    path = f"{_ROOT / 'python'}:{_ROOT / 'benches'}"
+def _run(command: list[str], checkout: Path = _ROOT) -> subprocess.CompletedProcess[str]:
+    """Run a command with that checkout's package, and this checkout's cases."""
+    path = f"{checkout / 'python'}:{_ROOT / 'benches'}"
     environment = {**os.environ, "PYTHONPATH": path, "PYTHONHASHSEED": "0"}
     try:
-        done = subprocess.run(command, capture_output=True, text=True, cwd=_ROOT, env=environment)
+        done = subprocess.run(
+            command, capture_output=True, text=True, cwd=checkout, env=environment
+        )
     except FileNotFoundError:
         words = f"{command[0]} is not installed; valgrind is Debian's package of that name"
         raise SystemExit(words) from None

@@ -1,11 +1,12 @@
 """The instruction-count check fails when it should, and its page matches the recorded counts.
 
-Counting requires valgrind and a release build, so only `make bench-counts` does it.
+The recorded counts are those of a release build, so only `make bench-counts` compares with them.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -19,10 +20,10 @@ pytestmark = pytest.mark.long
 KEPT = ROOT / "docs" / "internals" / "counts.jsonl"
 
 
-def gate(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+def gate(*arguments: str | Path, timeout: float = 60) -> subprocess.CompletedProcess[str]:
     """Run the check on the given counts."""
     command = [sys.executable, ROOT / "benches" / "counts.py", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60)
+    return subprocess.run(command, capture_output=True, text=True, timeout=timeout)
 
 
 def counted(folder: Path, times: float) -> Path:
@@ -67,3 +68,24 @@ def test_a_path_that_is_new_or_gone_fails_until_it_is_accepted(tmp_path: Path) -
     assert f"{name}: " in new.stderr and "nothing is kept of it" in new.stderr
     assert gate("--accept", "--counted", KEPT, "--folder", tmp_path).returncode == 0
     assert gate("--counted", KEPT, "--folder", tmp_path).returncode == 0
+
+
+def test_a_checkout_without_a_build_is_not_compared(tmp_path: Path) -> None:
+    done = gate("workflow", "--against", tmp_path)
+    assert done.returncode == 2
+    assert "has no built package" in done.stderr
+
+
+@pytest.mark.skipif(shutil.which("valgrind") is None, reason="valgrind is not installed")
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("path", ["workflow: a number", "tables: a workflow with a number"])
+def test_a_count_does_not_depend_on_time(path: str) -> None:
+    def count(pause: float) -> int:
+        done = gate(path, "--pause", str(pause), timeout=900)
+        rows = [it for it in done.stdout.splitlines() if it.startswith(path)]
+        assert rows, done.stderr
+        _kept, now, *_ = rows[0].removeprefix(path).split()
+        return int(now)
+
+    # A journal updates its tables after 20 ms without a record.
+    assert count(0.03) == pytest.approx(count(0), rel=0.02)
