@@ -432,6 +432,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     let trouble = stored.trouble();
     let problem = message.or(note).filter(|_| trouble.needs_code);
     row.set_item("needs_code", trouble.needs_code)?;
+    row.set_item("is_lost_commit", trouble.is_lost_commit)?;
     row.set_item("code_problem", problem.map(|it| it.trim_start_matches(NEEDS_CODE)))?;
     row.set_item("failed_call", trouble.call)?;
     row.set_item("calls", strings(&status.calls))?;

@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use unanimity::model::time::Timestamp;
 use unanimity::participants::workflows::DrivenRun;
-use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
+use unanimity::protocol::workflow::{self, Obstacle, Purpose, TaskAnswer};
 
 use super::activation::policy_of;
 use super::values::{
@@ -225,7 +225,14 @@ impl Task {
         is_for_store: bool,
     ) -> PyResult<()> {
         let (py, message, traceback) = (message.py(), lossy(message)?, traceback_of(traceback)?);
-        self.reply.respond(py, TaskAnswer::NeedsCode { message, is_bug, traceback, is_for_store })
+        let obstacle = if is_for_store { Obstacle::OtherStore } else { Obstacle::Code };
+        self.reply.respond(py, TaskAnswer::NeedsCode { message, is_bug, traceback, obstacle })
+    }
+
+    fn met_lost_commit(&self, message: &Bound<'_, PyAny>) -> PyResult<()> {
+        let (py, message, obstacle) = (message.py(), lossy(message)?, Obstacle::LostCommit);
+        let answer = TaskAnswer::NeedsCode { message, is_bug: false, traceback: None, obstacle };
+        self.reply.respond(py, answer)
     }
 
     fn pending(&self, py: Python<'_>) -> PyResult<()> {

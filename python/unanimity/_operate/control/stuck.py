@@ -615,6 +615,9 @@ def _classify(
         if last_error and problem is None:
             # Its parked steps are listed instead.
             return None
+    if run is not None and problem is not None and run.get("is_lost_commit"):
+        step = f"run `{command('reconcile')}`, and continue each run as its message says"
+        return stuck("operator", problem, step, "the journal has lost the commit of a run")
     is_held = driver is not None and problem is not None
     is_run = is_run_of_workflow(record.participating_stores, record.operations)
     if is_held or (is_run and record.owner == NOBODY and last_error):

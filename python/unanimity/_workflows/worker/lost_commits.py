@@ -41,8 +41,7 @@ async def respond_if_lost(executor: CallExecutor, task: Task, error: Exception) 
         else f"a retry cannot count it as done, because {obstacle}; check the data, and run "
         f"`unanimity reconcile --commit {task.id}` to continue as if it had returned None"
     )
-    executor.hold(
-        task,
+    task.met_lost_commit(
         f"{task.name}() has committed before, but the journal has lost that record "
         f"({COMMITTED_BEFORE}); {step}",
     )

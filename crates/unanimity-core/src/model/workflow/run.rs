@@ -121,6 +121,10 @@ pub struct Trouble {
     /// Whether the run is parked until other code, or a retry, continues it.
     #[serde(skip_serializing_if = "is_default")]
     pub needs_code: bool,
+    /// Whether it is parked at a transaction whose commit the journal has lost, so that other code
+    /// would not help.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_lost_commit: bool,
     /// Whether the parked function has run to its end, so that it has no cleanup left.
     #[serde(skip_serializing_if = "is_default")]
     pub has_ended: bool,

@@ -350,8 +350,8 @@ pub enum TaskAnswer {
         is_bug: bool,
         /// The traceback of that error.
         traceback: Option<Traceback>,
-        /// Whether the call needs one of [`Task::other_stores`].
-        is_for_store: bool,
+        /// What is in the way.
+        obstacle: Obstacle,
     },
     /// The task ended without a result: it was cancelled, or could not run. This is not a failure.
     Interrupted,
@@ -493,4 +493,15 @@ pub enum RunEffect {
     Warn(String),
     /// The run is suspended. Drop the machine, but keep waiting for the run to finish.
     Leave,
+}
+
+/// Why a call is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The code is missing, or has a bug.
+    Code,
+    /// The call needs one of [`Task::other_stores`].
+    OtherStore,
+    /// The stores have committed the transaction, and the journal has lost that record.
+    LostCommit,
 }

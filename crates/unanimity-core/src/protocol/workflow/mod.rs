@@ -57,8 +57,8 @@ mod values;
 
 pub use admission::{Admission, admit};
 pub use boundary::{
-    Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Outgoing,
-    Policy, Purpose, Recall, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
+    Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Obstacle,
+    Outgoing, Policy, Purpose, Recall, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use history::{Call, History};
 pub use queueing::capacity::{Capacity, Reserver};

@@ -4,7 +4,7 @@
 
 use super::function::Function;
 use super::steps::open_calls::{Activity, Group};
-use super::{Effects, History, Workflow};
+use super::{Effects, History, Obstacle, Workflow};
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
 use crate::model::size::shortened;
 use crate::model::step::{StepState, StepSummary};
@@ -63,6 +63,16 @@ impl Workflow {
             Activity::Held { message, .. } => Some(message.as_str()),
             _ => None,
         })
+    }
+
+    /// The obstacle that [`Self::reason_to_hold`] describes.
+    fn obstacle(&self) -> Obstacle {
+        let first = self.open.of(Group::Held).next().and_then(|call| self.open.get(call));
+        match (&self.function, first.map(|it| &it.activity)) {
+            (Function::Parked { .. }, _) => Obstacle::Code,
+            (_, Some(Activity::Held { obstacle, .. })) => *obstacle,
+            _ => Obstacle::Code,
+        }
     }
 
     /// Whether the run was parked when its status was last written.
@@ -142,7 +152,9 @@ impl Workflow {
 
     /// The message of a run that this code cannot continue, and its cause.
     fn code_problem(&self) -> Option<(String, Trouble)> {
-        let mut message = format!("{NEEDS_CODE}{}", self.reason_to_hold()?);
+        let is_lost_commit = self.obstacle() == Obstacle::LostCommit;
+        let prefix = if is_lost_commit { "" } else { NEEDS_CODE };
+        let mut message = format!("{prefix}{}", self.reason_to_hold()?);
         if let Function::Parked { trouble, .. } = &self.function {
             if self.has_cleanup_left(trouble) && self.history.undelivered_cancellation().is_some() {
                 message.push_str("; its cancellation waits too; abort it to skip its cleanup code");
@@ -150,8 +162,9 @@ impl Workflow {
             return Some((message, trouble.clone()));
         }
         let call = self.open.of(Group::Held).next()?;
-        let mut trouble = Trouble { call: Some(call), needs_code: true, ..Trouble::default() };
-        if matches!(self.open.get(call)?.activity, Activity::Held { is_for_store: true, .. }) {
+        let mut trouble =
+            Trouble { call: Some(call), needs_code: true, is_lost_commit, ..Trouble::default() };
+        if self.obstacle() == Obstacle::OtherStore {
             trouble.other_stores = self.replacements().cloned().collect();
         }
         Some((message, trouble))
@@ -189,6 +202,9 @@ impl Workflow {
         let request = &self.assignment.request;
         let (id, workflow) = (&request.id, &request.stores[0]);
         let held = self.reason_to_hold().map(|reason| {
+            if self.obstacle() == Obstacle::LostCommit {
+                return format!("the run '{id}' of {workflow} is parked: {reason}");
+            }
             format!(
                 "the run '{id}' of {workflow} {NEEDS_CODE}{reason}; start a service that can \
                  continue the run, or abort the run"

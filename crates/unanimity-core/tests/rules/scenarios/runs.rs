@@ -38,8 +38,8 @@ use unanimity_core::model::workflow::schedule::{
 };
 use unanimity_core::protocol::workflow::dispatch::{Dispatcher, Roster, Schedule};
 use unanimity_core::protocol::workflow::{
-    ActivationReply, Command, Delivery, Job, NewCall, Outgoing, Policy, Purpose, RunEffect,
-    RunInput, RunMachine, Sent, Settings, Suspension, TaskAnswer, Wait, Workflow,
+    ActivationReply, Command, Delivery, Job, NewCall, Obstacle, Outgoing, Policy, Purpose,
+    RunEffect, RunInput, RunMachine, Sent, Settings, Suspension, TaskAnswer, Wait, Workflow,
 };
 use unanimity_core::protocol::{Assignment, Effect, Input};
 
@@ -112,9 +112,12 @@ fn answer_of(word: &str) -> TaskAnswer {
             is_in_doubt: false,
             policy: None,
         },
-        "bug" => {
-            TaskAnswer::NeedsCode { message, is_bug: true, traceback: None, is_for_store: false }
-        }
+        "bug" => TaskAnswer::NeedsCode {
+            message,
+            is_bug: true,
+            traceback: None,
+            obstacle: Obstacle::Code,
+        },
         _ => panic!("there is no answer {word}"),
     }
 }

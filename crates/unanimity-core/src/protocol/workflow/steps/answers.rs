@@ -13,7 +13,7 @@ use crate::model::time::Timestamp;
 use crate::model::workflow::history::{CallKind, CallNumber, Completion, Entry, FUNCTION, Failure};
 use crate::model::workflow::traceback::Traceback;
 use crate::protocol::Effect;
-use crate::protocol::workflow::boundary::{Policy, Purpose, RunEffect, TaskAnswer};
+use crate::protocol::workflow::boundary::{Obstacle, Policy, Purpose, RunEffect, TaskAnswer};
 use crate::protocol::workflow::function::PendingJob;
 use crate::protocol::workflow::rules::call::Rule;
 use crate::protocol::workflow::{Effects, PAUSE, Phase, Workflow};
@@ -82,11 +82,8 @@ impl Workflow {
                     requested_delay(least, seed),
                 );
             }
-            (
-                Purpose::Attempt,
-                TaskAnswer::NeedsCode { message, is_bug, traceback, is_for_store },
-            ) => {
-                self.hold(now, call, (shortened(message), traceback), is_bug, is_for_store);
+            (Purpose::Attempt, TaskAnswer::NeedsCode { message, is_bug, traceback, obstacle }) => {
+                self.hold(now, call, (shortened(message), traceback), is_bug, obstacle);
             }
             _ => {}
         }
@@ -217,7 +214,7 @@ impl Workflow {
         call: CallNumber,
         report: Report,
         is_bug: bool,
-        is_for_store: bool,
+        obstacle: Obstacle,
     ) {
         let Some(recorded) = self.history.calls.get(&call) else { return };
         let code = self.policy_of(&recorded.scheduled).code.clone();
@@ -229,11 +226,7 @@ impl Workflow {
         }
         // Missing code may still be loaded.
         let retry_at = (!is_bug).then_some(now + self.settings.code_retry_interval);
-        self.open.apply(
-            Rule::Hold,
-            call,
-            Activity::Held { message: report.0, is_for_store, retry_at },
-        );
+        self.open.apply(Rule::Hold, call, Activity::Held { message: report.0, obstacle, retry_at });
     }
 
     fn note_failure(

@@ -15,7 +15,9 @@ use crate::model::workflow::history::{
 };
 use crate::model::workflow::queue::{Holder, Stage};
 use crate::protocol::Effect;
-use crate::protocol::workflow::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
+use crate::protocol::workflow::boundary::{
+    Compensated, NewCall, Obstacle, Policy, Purpose, RunEffect, Task,
+};
 use crate::protocol::workflow::rules::call::Rule;
 use crate::protocol::workflow::{Effects, Workflow};
 
@@ -285,7 +287,7 @@ impl Workflow {
                 return self.open.apply(
                     Rule::Hold,
                     call,
-                    Activity::Held { message, is_for_store: false, retry_at: None },
+                    Activity::Held { message, obstacle: Obstacle::Code, retry_at: None },
                 );
             }
             let is_suspect = attempts.crashes_of(&policy.code) >= ISOLATED_FROM;
@@ -330,7 +332,7 @@ impl Workflow {
             self.open.apply(
                 Rule::Hold,
                 call,
-                Activity::Held { message, is_for_store: false, retry_at: None },
+                Activity::Held { message, obstacle: Obstacle::Code, retry_at: None },
             );
         }
     }

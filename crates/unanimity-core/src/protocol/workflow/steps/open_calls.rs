@@ -10,7 +10,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::history::CallNumber;
 use crate::protocol::include;
-use crate::protocol::workflow::boundary::Purpose;
+use crate::protocol::workflow::boundary::{Obstacle, Purpose};
 use crate::protocol::workflow::rules::call::{Rule, State};
 
 /// What is happening to an open call in this machine.
@@ -36,7 +36,7 @@ pub(crate) enum Activity {
     /// This code cannot make the call.
     Held {
         message: String,
-        is_for_store: bool,
+        obstacle: Obstacle,
         /// When it is tried again, in the machine's time.
         retry_at: Option<Timestamp>,
     },
