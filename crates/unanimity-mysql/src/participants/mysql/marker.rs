@@ -9,18 +9,18 @@
 //! Invariants: deleting the marker of a coordination that has finished in all stores has no effect;
 //! rows are only locked by their full primary key, so no transaction waits for another's marker.
 
+pub(super) mod kept;
+
 use std::fmt::Write as _;
 
 use mysql_async::Conn;
 
 use crate::model::ids::CoordinationId;
-use crate::model::time::Timestamp;
-use crate::participants::markers::{Attempt, Expiry, Marker};
-use crate::participants::sql::{DeliveryDialect, MarkerDialect};
+use crate::participants::markers::Attempt;
+use crate::participants::sql::attempt_column;
 
 use super::text::{self, Failure, column, literal};
 use super::xid::Xid;
-use super::{MySql, Scope, Store};
 
 /// Keys are compared bytewise.
 pub(crate) const CREATE: &str = "\
@@ -28,7 +28,9 @@ CREATE TABLE IF NOT EXISTS unanimity_prepared (
     xid VARBINARY(128) NOT NULL PRIMARY KEY,
     session VARBINARY(64) NOT NULL,
     fenced BOOLEAN NOT NULL DEFAULT FALSE,
-    prepared_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP
+    prepared_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP,
+    attempt BIGINT NULL INVISIBLE,
+    INDEX unanimity_prepared_by_time (fenced, attempt)
 ) ENGINE = InnoDB;
 CREATE TABLE IF NOT EXISTS unanimity_xids (
     xid VARBINARY(128) NOT NULL PRIMARY KEY,
@@ -43,9 +45,12 @@ pub(crate) const NO_SESSION: &str = "'nobody'";
 const PURGED_MAX: u32 = 10_000;
 
 /// Returns SQL that writes the marker.
-pub(crate) fn insert(xid: &Xid, session: &str) -> String {
+pub(crate) fn insert(xid: &Xid, session: &str, attempt: Option<Attempt>) -> String {
     let (key, session) = (&xid.key, literal(session));
-    format!("INSERT INTO unanimity_prepared (xid, session) VALUES ({key}, {session})")
+    let (column, value) = attempt_column(attempt);
+    format!(
+        "INSERT INTO unanimity_prepared (xid, session{column}) VALUES ({key}, {session}{value})"
+    )
 }
 
 /// Returns SQL that records the id of a hashed xid.
@@ -116,54 +121,6 @@ pub(crate) async fn delete(conn: &mut Conn, xids: &[Xid], also: &str) -> Result<
 
 /// Deletes abort markers that are more than a day old, since no prepare stays in flight that long.
 pub(crate) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
-    let old = "fenced AND prepared_at < NOW() - INTERVAL 1 DAY";
+    let old = "fenced = TRUE AND prepared_at < NOW() - INTERVAL 1 DAY";
     text::delete_found(conn, "unanimity_prepared", &["xid"], old, PURGED_MAX).await
-}
-
-/// The table has no column for an attempt, so the markers last only until their coordinations have
-/// finished.
-impl MarkerDialect<Self> for MySql {
-    fn keeps_markers(&self) -> bool {
-        false
-    }
-
-    async fn find_markers(
-        store: &Store,
-        scope: &Scope,
-        id: &CoordinationId,
-    ) -> Result<Vec<Marker>, String> {
-        let [cluster, name] = [scope.cluster.as_str(), id.as_str()].map(literal);
-        let row = format!(
-            "SELECT 1 FROM unanimity_decisions WHERE cluster_id = {cluster} \
-             AND coordination_id = {name} AND decision = 'COMMIT'"
-        );
-        let mut lease = super::writer(&store.pool).await?;
-        let has_row = text::value(&mut lease.session().conn, &row).await?.is_some();
-        lease.mark_clean();
-        drop(lease);
-        let is_there = has_row || Self::has_committed(store, scope, id).await?;
-        Ok(is_there.then(|| Marker::new(id.clone(), Timestamp(0))).into_iter().collect())
-    }
-
-    async fn list_markers(
-        _: &Store,
-        _: &Scope,
-        _: Timestamp,
-        _: usize,
-    ) -> Result<Vec<Marker>, String> {
-        Ok(Vec::new())
-    }
-
-    async fn remove_marker(
-        _: &Store,
-        _: &Scope,
-        _: &CoordinationId,
-        _: Attempt,
-    ) -> Result<(), String> {
-        Ok(())
-    }
-
-    async fn expire_markers(_: &Store, _: &Scope, _: &Expiry) -> Result<bool, String> {
-        Ok(false)
-    }
 }

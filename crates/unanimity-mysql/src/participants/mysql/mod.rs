@@ -150,6 +150,7 @@ pub struct MySql {
     /// Whether any prepare has had fencing tokens.
     is_fenced: AtomicBool,
     usage: LastResourceUse,
+    attempts: marker::kept::AttemptColumns,
 }
 
 /// Leases a connection for commits, aborts and our own tables. It has a short lock timeout.
@@ -226,6 +227,7 @@ impl Dialect for MySql {
         let mut lease = writer(&store.pool).await?;
         let database = server_check::check(lease.session(), store.server()).await?;
         *lock(&store.created_at) = set_up::set_up(lease.session()).await?;
+        marker::kept::set_up(store, &mut lease.session().conn).await?;
         if store.outbox.is_wanted {
             outbox::set_up(lease.session()).await?;
         }

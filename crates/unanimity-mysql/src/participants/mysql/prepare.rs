@@ -68,7 +68,8 @@ async fn write(
         text.push_str(&marker::remember_id(xid, attempt.call.id()));
         text.push(';');
     }
-    let text = format!("{text}XA START {};{}", xid.text, marker::insert(xid, &session.name));
+    let marker = marker::insert(xid, &session.name, attempt.call.attempt);
+    let text = format!("{text}XA START {};{marker}", xid.text);
     if let Err(Failure { error, .. }) = text::run(&mut session.conn, &text).await {
         let reason = describe(&error);
         return Err(match code(&error).filter(|_| !is_outage(&error)) {

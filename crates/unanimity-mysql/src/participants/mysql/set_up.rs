@@ -24,7 +24,9 @@ CREATE TABLE IF NOT EXISTS unanimity_decisions (
     store_name VARBINARY(512) NOT NULL,
     read_only BLOB NOT NULL,
     decided_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP,
-    PRIMARY KEY (cluster_id, coordination_id)
+    attempt BIGINT NULL INVISIBLE,
+    PRIMARY KEY (cluster_id, coordination_id),
+    INDEX unanimity_decisions_by_time (decision, attempt)
 ) ENGINE = InnoDB;
 ";
 const PURGED_MAX: u32 = 10_000;

@@ -56,6 +56,11 @@ impl Xids {
         }
     }
 
+    /// The end of the key of each of these xids.
+    pub(crate) fn branch(&self) -> &str {
+        &self.branch
+    }
+
     /// Parses a row of `XA RECOVER`, if the transaction belongs to this store.
     pub(crate) fn read(&self, form: &str, first_bytes: &str, data: &str) -> Option<Listed> {
         let form: u64 = form.parse().ok()?;

@@ -12,7 +12,7 @@ use crate::participants::last_resource::{RowCall, decode_read_only, encode_read_
 use crate::participants::markers::Attempt;
 use crate::protocol::DecisionStatus;
 
-use super::{Dialect, Scope, Store};
+use super::{Dialect, Scope, Store, attempt_column};
 
 /// Returns a statement that writes a decision row.
 pub(super) fn insert<D: Dialect>(
@@ -25,9 +25,10 @@ pub(super) fn insert<D: Dialect>(
     let [cluster, store, id, read_only] =
         [scope.cluster.as_str(), scope.store.as_str(), id.as_str(), &read_only].map(D::literal);
     let decision = decision.as_str();
+    let (column, value) = attempt_column(attempt.filter(|_| D::HAS_ATTEMPT_COLUMN));
     format!(
         "INSERT INTO unanimity_decisions (cluster_id, coordination_id, decision, store_name, \
-         read_only) VALUES ({cluster}, {id}, '{decision}', {store}, {read_only})"
+         read_only{column}) VALUES ({cluster}, {id}, '{decision}', {store}, {read_only}{value})"
     )
 }
 

@@ -6,8 +6,16 @@ use crate::model::time::Timestamp;
 use crate::participants::StoreReply;
 use crate::participants::markers::{Attempt, Expiry, Marker, Markers};
 
+/// What an INSERT adds to its columns and to its values, in order to fill the column `attempt`.
+pub fn attempt_column(attempt: Option<Attempt>) -> (&'static str, String) {
+    attempt.map(|it| (", attempt", format!(", {}", it.time().0))).unwrap_or_default()
+}
+
 /// The part of the dialect `D` that implements [`Markers`].
 pub trait MarkerDialect<D: Dialect> {
+    /// Whether a COMMIT row that is kept also has its attempt in a separate column.
+    const HAS_ATTEMPT_COLUMN: bool = false;
+
     fn keeps_markers(&self) -> bool;
 
     fn find_markers(

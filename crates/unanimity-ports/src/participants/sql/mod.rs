@@ -54,7 +54,7 @@ pub use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::fetch::Query;
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
-pub use self::markers::MarkerDialect;
+pub use self::markers::{MarkerDialect, attempt_column};
 use self::pool::{Connector, Purpose};
 use self::snapshot::SqlSnapshot;
 
