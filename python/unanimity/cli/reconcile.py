@@ -36,9 +36,10 @@ def reconcile_verb(arguments: Namespace) -> int:
         _resolve(reader, arguments.commit or [], arguments.abort or [])
         found = read_losses(reader, with_commits=True)
         results = _results(reader, found)
-        results["acknowledged"] = arguments.apply and bool(found["losses"])
+        latest = max([found["restored"] or 0, *(it["at"] for it in found["losses"])])
+        results["acknowledged"] = arguments.apply and latest > 0
         if results["acknowledged"]:
-            reader.acknowledge_losses(max(found["losses"][-1]["at"], found["restored"] or 0))
+            reader.acknowledge_losses(latest)
     if arguments.json:
         print_json(results)
     else:
@@ -85,6 +86,7 @@ def _results(reader: JournalReader, found: dict[str, Any]) -> dict[str, Any]:
         "losses": [
             {"detected_at": utc_time(it["at"]), "reason": it["reason"]} for it in found["losses"]
         ],
+        "restored_at": None if found["restored"] is None else utc_time(found["restored"]),
         "commits": commits,
         "runs": [{"run": id, "state": _state_of(reader.describe(id))} for id in runs],
         "held": [
@@ -111,7 +113,6 @@ def _state_of(row: dict[str, Any] | None) -> str:
 def _print(results: dict[str, Any]) -> None:
     if not results["losses"] and not results["held"]:
         say("no service has found that the journal has lost records")
-        return
     for loss in results["losses"][:1]:
         say(f"{moment(loss['detected_at'])}: the journal has lost records: {plain(loss['reason'])}")
         _print_commits(results)
@@ -124,9 +125,15 @@ def _print(results: dict[str, Any]) -> None:
         else:
             say(f"    a service with that store will deliver the {held['decision']}")
     if results["acknowledged"]:
-        say("\nthe loss is acknowledged")
+        say(f"\nthe {'loss' if results['losses'] else 'restore'} is acknowledged")
     elif results["losses"]:
         say(f"\nkeep this list, and acknowledge the loss with `{command('reconcile')} --apply`")
+    elif results["restored_at"]:
+        say(
+            f"\nthe journal was restored at {moment(results['restored_at'])}, so rollbacks wait "
+            "for unreachable stores; once a service has started for each store, acknowledge the "
+            f"restore with `{command('reconcile')} --apply`"
+        )
 
 
 def _print_commits(results: dict[str, Any]) -> None:

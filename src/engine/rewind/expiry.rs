@@ -1,11 +1,14 @@
 //! Deletes the markers that are older than the period for which they are kept.
 //!
 //! Invariant: the markers of open coordinations stay, and so do those that may be the evidence of a
-//! loss that no operator has acknowledged.
+//! loss that no operator has acknowledged. A lost commit of an open run stays too, because the run
+//! would otherwise repeat it.
 
+use std::collections::HashSet;
 use std::sync::Weak;
 use std::time::Duration;
 
+use super::IDS_PER_QUERY;
 use crate::base::reply::answer_of;
 use crate::engine::core::Core;
 use crate::journal::{HistoryFilter, JournalError, NoteChange};
@@ -58,8 +61,11 @@ impl Core {
         // A survey that is under way may be about to find a loss.
         drop(self.rewind.surveying.lock().await);
         let notes = self.update_notes(NoteChange::default()).await?;
-        let mut change = NoteChange::default().tidied(&notes, before);
-        if notes.are_losses_over(before) {
+        let mut kept = self.lost_commits_of_open_runs().await?;
+        let over_before = if kept.is_empty() { before } else { Timestamp(0) };
+        kept.extend(open.iter().map(|it| Attempt::of(it.created_at)));
+        let mut change = NoteChange::default().tidied(&notes, over_before);
+        if notes.are_losses_over(over_before) {
             self.rewind.lost().delete(&mut change);
         }
         if !change.is_empty() {
@@ -69,7 +75,24 @@ impl Core {
             after: notes.evidence_until().unwrap_or(Timestamp(0)),
             before,
             before_at_most: now - INTERVAL,
-            open: open.iter().map(|it| Attempt::of(it.created_at)).collect(),
+            open: kept,
         })
+    }
+
+    async fn lost_commits_of_open_runs(&self) -> Result<Vec<Attempt>, JournalError> {
+        let (lost, mut attempts) = (self.rewind.lost(), Vec::new());
+        let of_runs: Vec<_> =
+            lost.sorted().iter().filter_map(|it| Some((it.run()?, it.attempt))).collect();
+        for some in of_runs.chunks(IDS_PER_QUERY) {
+            let ids = some.iter().map(|(run, _)| run.clone()).collect();
+            let found = answer_of(|reply| self.ports.journal.find_states(ids, reply)).await?;
+            let open: HashSet<_> = found
+                .iter()
+                .filter(|it| it.completed_at.is_none())
+                .map(|it| &it.request.id)
+                .collect();
+            attempts.extend(some.iter().filter(|(run, _)| open.contains(run)).map(|it| it.1));
+        }
+        Ok(attempts)
     }
 }

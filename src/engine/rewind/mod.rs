@@ -35,6 +35,7 @@ use crate::protocol::rewind::{LostCommits, Notes};
 const PATIENCE: Duration = Duration::from_secs(2);
 /// How often the alert about an unacknowledged loss is repeated.
 const ALERT_INTERVAL: Duration = Duration::from_secs(3_600);
+const IDS_PER_QUERY: usize = 500;
 
 /// What this process knows about the journal's losses.
 #[derive(Default)]

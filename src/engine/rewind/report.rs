@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::json;
 
+use super::IDS_PER_QUERY;
 use crate::base::reply::channel;
 use crate::engine::{Coordinator, EngineReply};
 use crate::journal::{Journal, JournalError, JournalReply, NoteChange, NoteList};
@@ -11,8 +12,6 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::time::Timestamp;
 use crate::protocol::rewind::{Attempt, Loss, LostCommit, LostCommits, Notes};
-
-const IDS_PER_QUERY: usize = 500;
 
 fn wait<T: Send + 'static>(call: impl FnOnce(JournalReply<T>)) -> Result<T, JournalError> {
     let (reply, answer) = channel();

@@ -102,8 +102,8 @@ impl Core {
         let _turn = self.rewind.surveying.lock().await;
         let mut notes = self.update_notes(NoteChange::default()).await?;
         if notes.freed.is_none() {
-            // The journal was moved here, or is an earlier release's. It may also be a backup of
-            // one, so the markers that follow its last coordination still count.
+            // The journal is new, or an earlier release's. It may also be a backup of one, so the
+            // markers that follow its last coordination still count.
             let filter = HistoryFilter {
                 until: Some(started),
                 outline: true,
@@ -111,11 +111,13 @@ impl Core {
                 ..HistoryFilter::default()
             };
             let last = answer_of(|reply| self.ports.journal.history(filter, reply)).await?;
-            let through = last.first().map_or(started, |it| it.created_at);
+            let through = last.first().map_or(Timestamp(0), |it| it.created_at);
             notes = self.update_notes(NoteChange::default().freed(&notes, through)).await?;
         }
         let search = async |(name, markers)| (name, self.search(name, markers, patience).await);
-        let results = join_all(self.witnesses().map(search)).await;
+        // A copy of a journal declares in this way that the markers are its original's.
+        let searched = self.witnesses().filter(|_| !self.ports.options.marker_period.is_zero());
+        let results = join_all(searched.map(search)).await;
         let is_complete = results.iter().all(|(_, result)| result.is_ok());
         let (mut change, at) = (NoteChange::default(), notes.next_loss(self.clock.now()));
         let mut lost = HashSet::new();

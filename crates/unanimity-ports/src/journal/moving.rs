@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use super::streams::Projection;
-use super::{JournalError, StoredCoordination};
+use super::{JournalError, NoteList, StoredCoordination};
 use crate::db::postgres::copy::TableRows;
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::record::Record;
@@ -75,6 +75,8 @@ pub struct FinalRows {
     pub projections: Vec<Projection>,
     /// The last event position used. The next event gets a higher one.
     pub last_event: u64,
+    /// The notes about removals and losses, with which the stores' markers are compared.
+    pub notes: NoteList,
     /// Rows for other tables in the same database, such as those of the event bus.
     pub beside: Vec<TableRows>,
 }

@@ -25,6 +25,13 @@ pub struct LostCommit {
     pub loss: Timestamp,
 }
 
+impl LostCommit {
+    /// The run that it belongs to, if its id is that of a run's transaction.
+    pub fn run(&self) -> Option<CoordinationId> {
+        CoordinationId::new(self.id.as_str().rsplit_once("//")?.0).ok()
+    }
+}
+
 /// The notes whose keys start with [`LostCommits::PREFIX`].
 #[derive(Clone, Debug, Default)]
 pub struct LostCommits {

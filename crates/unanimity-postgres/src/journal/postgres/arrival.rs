@@ -21,6 +21,7 @@ use super::table::{first, get};
 use super::values::Timestamptz;
 use super::writing::batch::{self, Statements};
 use super::writing::events::signed;
+use super::writing::rewind::change_notes;
 use super::writing::validation::{RecordRow, RowChange};
 use super::{COMPONENT, instances};
 use crate::base::failpoint;
@@ -30,10 +31,10 @@ use crate::db::postgres::migration::{
     BUS, BYTES, JOURNAL, JOURNAL_SCHEMA_KNOWN, LATE_GROUPS, add, create_event_tables,
     create_run_tables, migrate_journal, migrate_schema,
 };
-use crate::journal::JournalError;
 use crate::journal::moving::{
     Copied, Destination, FinalRows, MovedCoordination, POLL_INTERVAL, Stage, is_arriving,
 };
+use crate::journal::{JournalError, NoteChange};
 use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
@@ -394,6 +395,8 @@ impl Destination for PostgresArrival {
             }
             let counter = "UPDATE coordination_event_counter SET last_position = $1";
             connection.query(counter, &[&signed(rest.last_event)]).await?;
+            let notes = NoteChange { put: rest.notes, delete: Vec::new() };
+            change_notes(connection, &notes).await?;
             if !rest.beside.is_empty() {
                 reject_used_bus(connection).await?;
                 for rows in &rest.beside {

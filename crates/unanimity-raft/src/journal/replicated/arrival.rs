@@ -267,7 +267,8 @@ impl Destination for ClusterArrival {
     }
 
     fn finish(&mut self, rest: FinalRows) -> Result<(), JournalError> {
-        let FinalRows { open, projections, last_event, beside } = rest;
+        // A cluster is not compared with its stores.
+        let FinalRows { open, projections, last_event, beside, notes: _ } = rest;
         if !beside.is_empty() {
             self.check_extra_tables()?;
         }

@@ -38,6 +38,7 @@ use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::record::Record;
 use crate::model::stream::StreamEvent;
 use crate::model::workflow::sleep::ASLEEP;
+use crate::protocol::rewind::{LostCommits, Notes};
 
 /// Changes are deleted once they are copied, so they can be tracked for only one destination.
 const TRACK_CHANGES: &str = "
@@ -365,10 +366,13 @@ impl Departure {
     ) -> Result<FinalRows, JournalError> {
         let read = || {
             let last = event_table::last_position(&self.connection)?;
+            let mut notes = log::notes(&self.connection, Notes::PREFIX)?;
+            notes.extend(log::notes(&self.connection, LostCommits::PREFIX)?);
             Ok(FinalRows {
                 open: self.open_coordinations()?,
                 projections: event_table::projections(&self.connection)?,
                 last_event: last.max(log::event_floor(&self.connection)?),
+                notes,
                 beside,
             })
         };
