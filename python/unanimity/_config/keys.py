@@ -561,7 +561,8 @@ TABLE = (
         "retention.marker_days",
         Kind("number", 0, 365),
         "The number of days for which stores keep the markers of their commits, so that a journal "
-        "that has lost records repeats nothing. 0 keeps none.",
+        "that has lost records repeats nothing. With 0, the service keeps none, and does not "
+        "search its stores for lost commits.",
         2,
     ),
     Key(

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import shutil
 import sqlite3
 from contextlib import closing
@@ -24,9 +25,11 @@ from waiting import until
 
 COMMITTED_BEFORE = "transaction.aborted.committed_before"
 KINDS = ["sqlite", "sqlite last", "sqlite enlisted", "postgres", "postgres last"]
-KINDS += ["postgres enlisted", "redis"]
+KINDS += ["postgres enlisted", "redis", "mysql", "mysql last"]
+IS_MYSQL = "UNANIMITY_TEST_MYSQL" in os.environ
 TABLE = "CREATE TABLE payments (name text)"
 QUICK = {"recovery": {"recovery_interval_seconds": 0.05, "orphan_interval_seconds": 0.5}}
+EXPIRING = {"retention": {"retention_interval_seconds": 0.05}}
 
 
 class Shop:
@@ -42,9 +45,10 @@ class Shop:
             self.place = server.dsn(server.create_database())
             self.sql(TABLE)
         elif self.kind == "mysql":
-            server = request.getfixturevalue("mariadb")
-            server.query(database := server.create_database(), TABLE)
-            self.place = server.url(database)
+            self.server = request.getfixturevalue("mariadb")
+            self.database = self.server.create_database()
+            self.place = self.server.url(self.database)
+            self.sql(TABLE)
         elif self.kind == "redis":
             self.place = request.getfixturevalue("redis").fresh_url()
         else:
@@ -55,6 +59,8 @@ class Shop:
         return closing((sqlite3 if self.kind == "sqlite" else psycopg).connect(self.place))
 
     def sql(self, text):
+        if self.kind == "mysql":
+            return self.server.query(self.database, text)
         with self.connect() as connection:
             cursor = connection.execute(text)
             rows = cursor.fetchall() if cursor.description else []
@@ -65,7 +71,29 @@ class Shop:
         kinds = {"sqlite": SqliteStore, "postgres": PostgresStore, "redis": RedisStore}
         make = {**kinds, "mysql": MySqlStore, "files": FileStore}[self.kind]
         usage = {"last": True, "enlisted": "auto"}.get(self.mode, False)
-        return make(self.place, **({"last_resource": usage} if self.kind in KINDS[:4:3] else {}))
+        is_sql = self.kind not in ("redis", "files")
+        return make(self.place, **({"last_resource": usage} if is_sql else {}))
+
+    def marker_columns(self):
+        """Return the table of the markers, and its columns for the id and the time."""
+        if self.mode == "last":
+            time = "attempt" if self.kind == "mysql" else "decided_at"
+            return "unanimity_decisions", "coordination_id", time
+        return {
+            "sqlite": ("unanimity_applied", "transaction_id", "applied_at"),
+            "postgres": ("unanimity_prepared", "coordination_id", "prepared_at"),
+            "mysql": ("unanimity_prepared", "SUBSTRING_INDEX(xid, 'unanimity:', 1)", "attempt"),
+        }[self.kind]
+
+    def markers(self):
+        table, id, _ = self.marker_columns()
+        return {it for (it,) in self.sql(f"SELECT {id} FROM {table}")}
+
+    def backdate(self, name, second=0):
+        table, id, time = self.marker_columns()
+        old = f"'2020-01-01T00:00:0{second}.000777+00:00'"
+        old = f"157783680{second}000777" if self.kind == "mysql" else old
+        self.sql(f"UPDATE {table} SET {time} = {old} WHERE {id} = '{name}'")
 
     def add(self, tx):
         if self.kind in ("redis", "files"):
@@ -181,39 +209,27 @@ async def test_a_removal_without_stores_frees_the_id_and_raises_no_alarm(site, s
 
 
 @pytest.mark.parametrize(
-    "shop", ["sqlite", "sqlite last", "postgres", "postgres last"], indirect=True
+    "shop", [it for it in KINDS if "enlisted" not in it and it != "redis"], indirect=True
 )
 @pytest.mark.parametrize("is_acknowledged", [False, True])
 async def test_markers_expire_unless_they_are_evidence(site, shop, is_acknowledged):
-    is_last = shop.mode == "last"
-    table = {"sqlite": "unanimity_applied", "postgres": "unanimity_prepared"}[shop.kind]
-    table = "unanimity_decisions" if is_last else table
-    time = "decided_at" if is_last else {"sqlite": "applied_at"}.get(shop.kind, "prepared_at")
-    id = "transaction_id" if time == "applied_at" else "coordination_id"
     async with site.service({"shop": shop.store()}) as service:
         for name in ("old", "young"):
             await shop.pay(service, name)
         await site.back_up()
         await shop.pay(service, "lost")
     await site.restore()
-    config = {"retention": {"retention_interval_seconds": 0.05}}
-    async with site.service({"shop": shop.store()}, config) as service:
+    async with site.service({"shop": shop.store()}, EXPIRING) as service:
         if is_acknowledged:
             await site.command("reconcile", "--apply")
-        shop.sql(
-            f"UPDATE {table} SET {time} = '2020-01-01T00:00:00.000777+00:00' WHERE {id} = 'old'"
-        )
-
-        def kept():
-            return {it for (it,) in shop.sql(f"SELECT {id} FROM {table}")}
-
+        shop.backdate("old")
         if not is_acknowledged:
             # Nothing shows that a round has kept a marker. One takes two seconds.
             await asyncio.sleep(2.5)
-            assert "old" in kept()
+            assert "old" in shop.markers()
             await site.command("reconcile", "--apply")
-        await until(lambda: "old" not in kept())
-        assert kept() == {"young", "lost"}
+        await until(lambda: "old" not in shop.markers())
+        assert shop.markers() == {"young", "lost"}
 
 
 async def test_a_retry_whose_later_attempt_was_lost_changes_nothing(site, shop):
@@ -263,6 +279,9 @@ async def test_a_run_continues_after_its_lost_commit_only_for_an_operator(site, 
             return [it for it in await service.stuck() if COMMITTED_BEFORE in it.why]
 
         await until(parked)
+        (entry,) = await parked()
+        assert entry.kind == "operator"
+        assert "code" not in f"{entry.why} {entry.next_step} {entry.cause}"
         found = await site.command("reconcile", code=1)
         assert found["runs"] == [{"run": "payout", "state": "open"}]
         if returns is None:
@@ -272,6 +291,121 @@ async def test_a_run_continues_after_its_lost_commit_only_for_an_operator(site, 
             call = found["commits"][0]["coordination_id"]
             await site.command("reconcile", "--commit", call, "--apply")
         assert (await handle.result(timeout=30), await shop.count(service)) == ("paid", 1)
+
+
+async def test_the_lost_commit_of_an_open_run_does_not_expire(site, shop):
+    async with site.service({"shop": shop.store()}, workflows=[payout]) as service:
+        handle = await service.start_workflow(payout, None, id="payout")
+        await site.back_up()
+        await handle.send("go")
+        await handle.result()
+        (call,) = shop.markers()
+        await shop.pay(service, "lost")
+    await site.restore()
+    shop.backdate(call)
+    shop.backdate("lost", second=1)
+    async with site.service({"shop": shop.store()}, EXPIRING, workflows=[payout]) as service:
+        await site.command("reconcile", "--apply")
+        await until(lambda: "lost" not in shop.markers())
+        assert shop.markers() == {call}
+        await service.get_workflow("payout").cancel()
+        await until(lambda: not shop.markers())
+
+
+async def test_a_restore_without_a_loss_can_be_acknowledged(site, shop):
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "kept")
+    await site.back_up()
+    await site.restore()
+    async with site.service({"shop": shop.store()}):
+        found = await site.command("reconcile")
+        assert found["restored_at"]
+        assert (found["losses"], found["acknowledged"]) == ([], False)
+        assert (await site.command("reconcile", "--apply"))["acknowledged"]
+        assert (await site.command("reconcile"))["restored_at"] is None
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+async def test_a_backup_from_before_the_upgrade_hides_no_loss(site, shop, postgres, is_empty):
+    site.journal = postgres.dsn(database := postgres.create_database())
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "kept") if not is_empty else None
+    # Earlier releases write no notes, and PostgreSQL's own restore adds none.
+    postgres.query(database, "DELETE FROM journal_meta WHERE key LIKE 'rewind %'")
+    backup = postgres.create_database(template=database)
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "lost")
+    site.journal = postgres.dsn(backup)
+    async with site.service({"shop": shop.store()}) as service:
+        found = await site.command("reconcile", code=1)
+        assert [it["coordination_id"] for it in found["commits"]] == ["lost"]
+        with pytest.raises(TransactionAborted) as raised:
+            await shop.pay(service, "lost")
+        assert raised.value.code == COMMITTED_BEFORE
+
+
+@pytest.mark.parametrize("shop", ["postgres"], indirect=True)
+async def test_a_marker_of_an_earlier_release_raises_no_alarm(site, shop):
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "old")
+    # Version 0.4.0 writes the server's time, which looks like an attempt once in a thousand.
+    shop.sql("UPDATE unanimity_prepared SET prepared_at = prepared_at + interval '3 ms'")
+    async with site.service({"shop": shop.store()}) as service:
+        assert await service.stuck() == []
+
+
+async def test_a_moved_journal_remembers_its_removals_and_its_losses(site, shop, postgres):
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "removed")
+    assert (await site.command("gc", "--older-than", "0s"))["removed"] == 1
+    await site.back_up()
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "lost")
+    await site.restore()
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "later")
+    old, site.journal = site.journal, postgres.dsn(postgres.create_database())
+    assert (await asyncio.to_thread(run, "move", old, site.journal)).returncode == 0
+    async with site.service({"shop": shop.store()}) as service:
+        found = await site.command("reconcile", code=1)
+        assert [it["coordination_id"] for it in found["commits"]] == ["lost"]
+        await shop.pay(service, "removed")
+        with pytest.raises(TransactionAborted) as raised:
+            await shop.pay(service, "lost")
+        assert raised.value.code == COMMITTED_BEFORE
+
+
+@pytest.mark.parametrize("shop", ["mysql", "mysql last"], indirect=True)
+@pytest.mark.parametrize("obstacle", [None, "privilege", "transaction"])
+async def test_mysql_tables_of_an_earlier_release_keep_markers(site, shop, obstacle, caplog):
+    async with site.service({"shop": shop.store()}):
+        pass
+    for table in ("unanimity_prepared", "unanimity_decisions"):
+        shop.sql(f"ALTER TABLE {table} DROP INDEX {table}_by_time, DROP COLUMN attempt")
+    user = shop.database
+    if obstacle == "privilege":
+        shop.sql(f"CREATE USER {user}; GRANT SELECT, INSERT, UPDATE, DELETE ON {user}.* TO {user}")
+        shop.sql(f"GRANT XA_RECOVER_ADMIN ON *.* TO {user}") if IS_MYSQL else None
+        shop.place = shop.place.replace("root@", f"{user}@")
+    elif obstacle == "transaction":
+        insert = "INSERT INTO unanimity_prepared (xid, session) VALUES ('other', 'other')"
+        shop.sql(f"XA START '{user}'; {insert}; XA END '{user}'; XA PREPARE '{user}'")
+    async with site.service({"shop": shop.store()}, EXPIRING) as service:
+        await shop.pay(service, "first")
+        if obstacle == "transaction":
+            shop.sql(f"XA ROLLBACK '{user}'")
+        assert ("grant ALTER" in caplog.text) == (obstacle == "privilege")
+        if obstacle == "privilege":
+            await shop.pay(service, "second")
+            return await until(lambda: "first" not in shop.markers())
+
+        async def keeps():
+            await shop.pay(service, None)
+            table, _, _ = shop.marker_columns()
+            has_column = shop.sql(f"SHOW COLUMNS FROM {table} LIKE 'attempt'")
+            return has_column and shop.sql(f"SELECT 1 FROM {table} WHERE attempt > 0")
+
+        await until(keeps)
 
 
 class Late(Ledger):
@@ -309,7 +443,7 @@ async def transfer(service, shop):
         tx.add("late", "put", key="key", value=1)
 
 
-@pytest.mark.parametrize("shop", ["sqlite", "postgres", "redis"], indirect=True)
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "redis", "mysql"], indirect=True)
 async def test_a_lost_decision_is_read_from_the_marker_of_the_same_attempt(site, shop):
     await tear(site, shop, late := Late("late"), keeps_begin=True)
     async with site.service({"shop": shop.store(), "late": late}) as service:
@@ -349,6 +483,20 @@ async def test_markers_of_a_copy_or_of_another_journal_raise_no_alarm(site, shop
         stores = {"shop": shop.store()}
         async with CoordinationService(stores, journal=tmp_path / journal) as service:
             await shop.pay(service, f"in {journal}")
+            assert await service.stuck() == []
+
+
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mysql"], indirect=True)
+async def test_a_copy_in_postgres_that_keeps_no_markers_raises_no_alarm(site, shop, postgres):
+    site.journal = postgres.dsn(database := postgres.create_database())
+    async with site.service({"shop": shop.store()}) as service:
+        await shop.pay(service, "own")
+    copy = postgres.dsn(postgres.create_database(template=database))
+    for number, journal in enumerate([site.journal, copy] * 2):
+        stores, days = {"shop": shop.store()}, 0 if journal == copy else 2
+        config = {"retention": {"marker_days": days}}
+        async with CoordinationService(stores, journal=journal, config=config) as service:
+            await shop.pay(service, f"payment {number}")
             assert await service.stuck() == []
 
 
