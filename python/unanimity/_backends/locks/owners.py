@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from asyncio import current_task
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from itertools import count
@@ -77,8 +77,9 @@ class _Owner:
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.callers: Counter[_Caller] = Counter()
-        self.resources: Counter[str] = Counter()
+        # A `Counter` would take several times as long, on every request.
+        self.callers: defaultdict[_Caller, int] = defaultdict(int)
+        self.resources: defaultdict[str, int] = defaultdict(int)
 
 
 class Claim:
