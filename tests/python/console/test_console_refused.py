@@ -70,7 +70,7 @@ def test_lock_timeouts_are_shown_and_searchable(page: Page, tmp_path: Path) -> N
         assert page.locator("tbody a").all_inner_texts() == ["sale-2", "sale-1", "sale-0"]
         page.get_by_role("link", name="sale-1").click()
         page.get_by_text(
-            "Timed out waiting for the lock stock/lamp, blocked by 'import'"
+            "waiting for the exclusive lock on 'stock/lamp'; blocked by 'import'"
         ).wait_for()
 
 

@@ -29,10 +29,6 @@ _REWRITES = (
         re.compile(r"^no \w+ lock on '(.*?)' within \d+ ms; (.*) in the way$", re.DOTALL),
         r"timed out waiting for the lock \1, blocked by \2",
     ),
-    (
-        re.compile(r"^timed out after \d+ ms waiting for the \w+ lock on '(.*?)'; blocked by "),
-        r"timed out waiting for the lock \1, blocked by ",
-    ),
     (re.compile(r"^redriven by an operator\b"), "retried"),
 )
 
