@@ -34,7 +34,6 @@ _Made = TypeVar("_Made")
 
 # The final states, which only an operator can change.
 _ENDED = ("committed", "aborted", "failed")
-_OVERVIEW_COORDINATIONS = 12
 
 
 class ServiceInspection:
@@ -54,6 +53,10 @@ class ServiceInspection:
         raise NotImplementedError
 
     async def _status_of(self, coordination_id: str) -> CoordinationResult | None:
+        raise NotImplementedError
+
+    def _database(self) -> str | None:
+        """Return the journal's address, if it is in PostgreSQL."""
         raise NotImplementedError
 
     async def list_active_coordinations(self) -> list[str]:
@@ -184,6 +187,7 @@ class ServiceInspection:
 
     async def overview(self) -> Overview:
         """Count the coordinations in each state, and list the most recent coordinations."""
+        from .._observe.history.latest import completed, latest_filter, small_filter
         from .._observe.history.overview import Overview
         from .._observe.history.records import (
             ALL,
@@ -195,12 +199,15 @@ class ServiceInspection:
 
         status = await self._call_coordinator(Coordinator.journal_status)
         read = partial(self._history_rows, make=CoordinationRecord.from_engine)
-        chosen = partial(history_filter, None, None, None, None)
-        latest = History(await read(chosen(_OVERVIEW_COORDINATIONS, omits_hops=True)))
+        database = self._database()
+        latest = History(await read(latest_filter(database)))
+        if database is not None and latest:
+            latest = completed(latest, await read(small_filter(latest)), database)
         active = await self.list_active_coordinations()
         # The id of every step of a choreographed saga has this character.
         if any("~" in id for id in active):
-            records = await read(chosen(ALL, only_open=True, outline=True))
+            chosen = history_filter(None, None, None, None, ALL, only_open=True, outline=True)
+            records = await read(chosen)
             hops = {it.coordination_id for it in records}
             hops -= {it.coordination_id for it in without_hops(records)}
             active = [id for id in active if id not in hops]

@@ -20,13 +20,7 @@ from typing import TYPE_CHECKING
 from .._backends.locks.block_locks import LentLock
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import OwnedName
-from .._backends.locks.services import (
-    OWNERS_MAX,
-    ServiceRecord,
-    note_of_unlisted,
-    parse,
-    processes_of,
-)
+from .._backends.locks.services import ServiceRecord, note_of_unlisted, parse, processes_of
 from .._backends.locks.waits import wait_of
 from .._base.contexts import contextmanager
 from .._base.ids import mint
@@ -45,6 +39,8 @@ if TYPE_CHECKING:
 _SHOWN_AFTER_SECONDS = 1
 # How long the journal may delay a list of locks or an error.
 _READ_SECONDS = 2
+# How many coordinations a list of locks reads to find their processes.
+_OWNERS_MAX = 50
 _OF_BLOCK = re.compile(r".*:\d+:[0-9a-f]{16}")
 
 
@@ -143,7 +139,7 @@ async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> H
     async def read() -> None:
         rows = await service._call_coordinator(Coordinator.services)
         records.extend(parse(rows))
-        for id in ids[:OWNERS_MAX]:
+        for id in ids[:_OWNERS_MAX]:
             row = await service._call_coordinator(Coordinator.describe, id)
             if row is not None and row["completed_at"] is None:
                 owners[id] = row["owner"]

@@ -40,7 +40,7 @@ from .._backends.locks.services import new_record
 from .._base.arguments import checked_text
 from .._base.batches import batches
 from .._base.ids import mint
-from .._base.journal_address import checked_journal
+from .._base.journal_address import checked_journal, is_postgres_journal
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
@@ -534,6 +534,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             folder = getattr(self.consensus, "data_dir", None)
             return None if folder is None else str(folder)
         return None if self._journal == "memory:" else self._journal
+
+    def _database(self) -> str | None:
+        is_database = not self._is_journal_in_cluster and is_postgres_journal(self._journal)
+        return self._journal if is_database else None
 
     def _manager(self) -> IDistributedLockManager:
         """Return the lock manager: the one passed in, or the default for the journal."""

@@ -296,6 +296,8 @@ pub struct HistoryFilter {
     pub limit: usize,
     /// Omits operation values, metadata and step results.
     pub outline: bool,
+    /// Whether the journal may skip coordinations with large values. Only PostgreSQL does.
+    pub only_small: bool,
     /// Only coordinations that contain one of these strings. May return a few false positives.
     pub texts: Option<Texts>,
 }

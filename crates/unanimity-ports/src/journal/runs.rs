@@ -91,6 +91,8 @@ pub struct RunFilter {
     pub limit: usize,
     /// Whether the journal may omit the arguments of runs, and the results of completed ones.
     pub is_summary: bool,
+    /// With `is_summary`, asks a journal in PostgreSQL to keep the arguments that are small.
+    pub keeps_small_arguments: bool,
 }
 
 impl RunFilter {

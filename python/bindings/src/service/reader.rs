@@ -70,6 +70,14 @@ impl JournalReader {
         Ok(opened.get_or_init(|| journal))
     }
 
+    /// Reads some records of a workflow run, as JSON.
+    fn read_records(&self, py: Python<'_>, id: &str, query: RunQuery) -> PyResult<Option<String>> {
+        let (Ok(id), Some(runs)) = (CoordinationId::new(id), self.journal.runs()) else {
+            return Ok(None);
+        };
+        workflows::text_of_log(wait_for(py, |reply| runs.read_run(id, query, reply))?)
+    }
+
     /// Queries the journal's event streams. Fails if it has none.
     fn query_streams<T: Send + 'static>(
         &self,
@@ -150,20 +158,21 @@ impl JournalReader {
 
     /// Reads the records of a workflow run, for `RunHistory`.
     fn read_run(&self, py: Python<'_>, id: &str) -> PyResult<Option<String>> {
-        let (Ok(id), Some(runs)) = (CoordinationId::new(id), self.journal.runs()) else {
-            return Ok(None);
-        };
-        workflows::text_of_log(wait_for(py, |reply| {
-            runs.read_run(id, RunQuery::ALL, reply);
-        })?)
+        self.read_records(py, id, RunQuery::ALL)
+    }
+
+    /// Like `read_run`, with only the messages.
+    fn read_inbox(&self, py: Python<'_>, id: &str) -> PyResult<Option<String>> {
+        self.read_records(py, id, RunQuery { with_history: false, ..RunQuery::ALL })
     }
 
     /// Lists workflow runs, newest first.
     fn list_runs(&self, py: Python<'_>, filter: &Bound<'_, PyDict>) -> PyResult<Vec<Py<PyAny>>> {
         let Some(runs) = self.journal.runs() else { return Ok(Vec::new()) };
         let filter = workflows::filter_of(filter)?;
+        let row = workflows::converter_for(&filter);
         let found = wait_for(py, |reply| runs.list_runs(filter, reply))?;
-        found.iter().map(|stored| workflows::row_of(py, stored)).collect()
+        found.iter().map(|stored| row(py, stored)).collect()
     }
 
     /// Counts the runs in these states, up to `limit` for each workflow and state.

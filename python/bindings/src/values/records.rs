@@ -264,6 +264,7 @@ pub(crate) fn filter(filter: &Bound<'_, PyDict>) -> PyResult<HistoryFilter> {
         omits_hops: item("omits_hops")?.map_or(Ok(false), |omits| omits.extract())?,
         limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
         outline: item("outline")?.map_or(Ok(false), |outline| outline.extract())?,
+        only_small: item("only_small")?.map_or(Ok(false), |only| only.extract())?,
         texts: texts.and_then(|texts| Texts::new(&texts)),
     })
 }

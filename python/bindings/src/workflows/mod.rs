@@ -22,7 +22,7 @@ mod worker;
 use pyo3::prelude::*;
 
 pub(crate) use self::history::text_of_log;
-pub(crate) use self::queries::{Runs, filter_of, row_of};
+pub(crate) use self::queries::{Runs, converter_for, filter_of, row_of};
 pub(crate) use self::values::body_of;
 pub(crate) use self::worker::PythonWorker;
 

@@ -33,6 +33,7 @@ use crate::errors;
 use crate::service::coordinator::{checked_id, decision};
 use crate::service::explain::request_of;
 use crate::threading::futures::{EngineHandle, none, plain};
+use crate::values::convert::from_value;
 use crate::values::rows::Rows;
 
 /// The workflow runs of a coordinator.
@@ -216,9 +217,19 @@ impl Runs {
         self.engine.ask(py, future, make, |engine, reply| engine.read_run(id, reply))
     }
 
+    /// Like `read`, with only the messages.
+    fn read_inbox(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let id = checked_id(py, id)?;
+        let make = |py: Python<'_>, log: Option<RunLog>| text_of_log(log)?.into_py_any(py);
+        self.engine.ask(py, future, make, |engine, reply| {
+            engine.read_batches(id, (u64::MAX, 0), reply);
+        })
+    }
+
     fn list(&self, filter: &Bound<'_, PyDict>, future: Py<PyAny>) -> PyResult<()> {
         let (py, filter) = (filter.py(), filter_of(filter)?);
-        let make = |py: Python<'_>, found: Vec<StoredCoordination>| Rows::of(py, found, row_of);
+        let row = converter_for(&filter);
+        let make = move |py: Python<'_>, found: Vec<StoredCoordination>| Rows::of(py, found, row);
         self.engine.ask(py, future, make, |engine, reply| engine.list_runs(filter, reply))
     }
 
@@ -397,7 +408,24 @@ pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
         texts: item("texts")?.and(Texts::new(&strings("texts")?)),
         limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
         is_summary: true,
+        keeps_small_arguments: item("small_arguments")?.map_or(Ok(false), |it| it.extract())?,
     })
+}
+
+type Convert = fn(Python<'_>, &StoredCoordination) -> PyResult<Py<PyAny>>;
+
+/// Returns the function that converts the runs which a filter has found.
+pub(crate) fn converter_for(filter: &RunFilter) -> Convert {
+    if filter.keeps_small_arguments { row_with_arguments } else { row_of }
+}
+
+/// Like [`row_of`], with the field `arguments`, which is None if the journal has omitted them.
+fn row_with_arguments(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py<PyAny>> {
+    let row = row_of(py, stored)?;
+    // Large arguments that are in another row have a placeholder.
+    let arguments = stored.request.arguments().filter(|it| matches!(it, Value::Map(_)));
+    row.bind(py).set_item("arguments", arguments.map(|it| from_value(py, it)).transpose()?)?;
+    Ok(row)
 }
 
 /// Converts a run to the dict for `WorkflowSummary`.

@@ -9,16 +9,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Any
 
 from ..._base.ids import is_minted_by, mint, this_process
 from ..._engine import without_secrets
-from . import LockInfo
 from .managers import PostgresLockManager, ZooKeeperLockManager
 from .native import NativeLockManager
-
-OWNERS_MAX = 50
-"""How many coordinations a list of locks reads to find their processes."""
 
 _LABELS = {
     "journal": "the locks of the journal file",
@@ -96,13 +91,3 @@ def processes_of(
         if process := by_instance.get(owners.get(requester, "")) or next(minters, None):
             found[requester] = process
     return found
-
-
-def holders_in(
-    reader: Any, infos: Iterable[LockInfo], records: Sequence[ServiceRecord]
-) -> dict[str, str]:
-    """Like `processes_of`, with the owners that a journal records."""
-    ids = [*dict.fromkeys(it.requester_id for it in infos)]
-    rows = {id: reader.describe(id) for id in ids[:OWNERS_MAX] if records}
-    owners = {id: row["owner"] for id, row in rows.items() if row is not None}
-    return processes_of(ids, records, owners)

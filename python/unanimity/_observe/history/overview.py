@@ -32,6 +32,10 @@ class Overview(Printed):
     coordinations that are running in this process, and `latest` lists the most recent coordinations
     of all processes.
 
+    If the journal is in PostgreSQL, an overview omits the values of large coordinations.
+    The first use of their `operations`, `metadata` or `steps` blocks while it reads them, and raises
+    `InvalidRequest` if the coordination has been removed. `history()` always reads the values.
+
     Examples:
         >>> service = memory_service(["stock"])
         >>> async with service.transaction(coordination_id="lamp-1") as tx:

@@ -36,7 +36,7 @@ _COORDINATIONS = (
     Column("state", "text", lambda row: row[0].state.value),
     Column("outcome", "text", lambda row: row[0].outcome.value if row[0].outcome else None),
     Column("participating_stores", "texts", lambda row: row[0].participating_stores),
-    Column("operations", "whole", lambda row: len(row[0].operations)),
+    Column("operations", "whole", lambda row: len(row[0]._outline().operations)),
     Column("decision", "text", lambda row: row[0].decision),
     Column("created_at", "time", lambda row: row[0].created_at),
     Column("completed_at", "time", lambda row: row[0].completed_at),
@@ -190,6 +190,10 @@ class CoordinationRecord(Drawn):
         if "manual_actions" in row:
             record.__dict__["_action_rows"] = row["manual_actions"]
         return record
+
+    def _outline(self) -> CoordinationRecord:
+        """Return a record whose operations can be counted without reading the journal."""
+        return self
 
     @property
     def _manual_actions(self) -> list[dict[str, Any]]:

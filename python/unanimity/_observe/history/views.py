@@ -28,7 +28,7 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
             State(record._run["state"] if record._run else record.state.value),
             "workflow" if record._run else record.coordination_type.value,
             ", ".join(record.participating_stores),
-            len(record.operations),
+            len(record._outline().operations),
             record.created_at,
             None if record.duration is None else round(record.duration.total_seconds() * 1000, 1),
             record._remark,

@@ -105,6 +105,8 @@ class ServiceClient:
     list_runs = _remote(ServiceReader.list_runs)
     states = _remote(ServiceReader.states)
     read_run = _remote(ServiceReader.read_run)
+    # Older services can only read all records.
+    read_inbox = read_run
     send = _remote(ServiceReader.send)
     change_schedule = _remote(ServiceReader.change_schedule)
     resolve_call = _remote(ServiceReader.resolve_call)

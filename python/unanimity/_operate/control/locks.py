@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from ..._backends.locks import LockInfo
 from ..._backends.locks.managers import PostgresLockManager
 from ..._backends.locks.native import NativeLockManager
-from ..._backends.locks.services import ServiceRecord, holders_in, note_of_unlisted, parse
+from ..._backends.locks.services import ServiceRecord, note_of_unlisted, parse, processes_of
 from ..._backends.locks.views import LockTable, WaitGraph
 from ..._coordination.builders import is_shared, lock_manager_of
 from ..._engine import read_postgres_locks
 from ..._exceptions import InvalidRequest, JournalError, LockError, UnanimityError
+from .stuck import open_coordinations
 
 if TYPE_CHECKING:
     from .deployment import Deployment, Service
@@ -91,11 +92,18 @@ def read_locks(deployment: Deployment, server: NativeLockManager | None) -> Lock
         note = _NO_SERVICE
     if note is not None or not records:
         found = _merged([found, Locks(reader.locks(), {})])
-    return replace(found, note=note, processes=holders_in(reader, found.infos, records))
+    return replace(found, note=note, processes=_processes(deployment, found, records))
 
 
 def _records(deployment: Deployment) -> list[ServiceRecord]:
     return parse(deployment.reader.services() or ())
+
+
+def _processes(deployment: Deployment, locks: Locks, records: list[ServiceRecord]) -> dict[str, str]:
+    """Name the processes of the requesters, with the owners that the journal records."""
+    found = open_coordinations(deployment.reader) if records and locks.infos else []
+    owners = {it.coordination_id: it.owner for it in found}
+    return processes_of({it.requester_id for it in locks.infos}, records, owners)
 
 
 def _on_server(deployment: Deployment, server: NativeLockManager) -> Locks:
@@ -107,7 +115,7 @@ def _on_server(deployment: Deployment, server: NativeLockManager) -> Locks:
         found = asyncio.run(_of_manager(server))
     try:
         records = _records(deployment)
-        processes = holders_in(deployment.reader, found.infos, records)
+        processes = _processes(deployment, found, records)
     except JournalError:
         return replace(found, note=NO_JOURNAL)
     note = note_of_unlisted(it for it in records if it.kind != server._kind)

@@ -148,6 +148,10 @@ class ServiceReader:
         """Return the records of a workflow run."""
         return self._call_coordinator(Runs.read, id)
 
+    def read_inbox(self, id: str) -> str | None:
+        """Like `read_run`, with only the messages."""
+        return self._call_coordinator(Runs.read_inbox, id)
+
     def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
         """Send a message to a workflow run. Returns False if the run has finished."""
         why = value if topic in (_engine.CANCEL_TOPIC, _engine.RETRY_TOPIC) else None

@@ -6,21 +6,20 @@ Invariant: if the lock server or the cluster is unavailable, the other parts are
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing
 from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any, TypeVar
 
 from ..._backends.consensus.views import ClusterStatus
 from ..._backends.locks.views import LockTable
-from ..._base.forks import cached_property
 from ..._base.formatting import count_of
 from ..._config.node import has_cluster
 from ..._exceptions import ConfigError, UnanimityError
 from ..._observe.health import alerts_of
 from ..._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
+from ..._observe.history.latest import completed, latest_filter, small_filter
 from ..._observe.history.overview import Overview
-from ..._observe.history.records import CoordinationRecord, History, history_filter
+from ..._observe.history.records import CoordinationRecord, History
 from ..._views.model import Facts, Section, State, Table, Trouble, View
 from ..._views.viewed import Viewed
 from ..._workflows.client.dispatcher_listing import find_queues
@@ -29,23 +28,6 @@ from ..control.stuck_work import StuckWork
 
 _Part = TypeVar("_Part")
 _ROWS_MAX = 12
-
-
-class _LoadedOnUse(History):
-    """Coordinations whose values, which may be large, are read when a record is first used."""
-
-    def __init__(self, outlines: History, deployment: Deployment) -> None:
-        self._outlines, self._deployment = outlines, deployment
-
-    @cached_property
-    def _records(self) -> list[CoordinationRecord]:  # type: ignore[override]
-        with closing(self._deployment.fresh()) as deployment:
-            rows = [deployment.reader.describe(it.coordination_id) for it in self._outlines]
-        # None if it has been removed in the meantime.
-        return [CoordinationRecord.from_engine(row) for row in rows if row is not None]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return History, (self._records,)
 
 
 class DeploymentOverview(Overview):
@@ -58,14 +40,10 @@ class DeploymentOverview(Overview):
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
         work = reading.open_work()
-        # Other journals are read through a service, which may need the caller's event loop.
-        is_lazy = reading.database is not None
-        chosen = history_filter(None, None, None, None, _ROWS_MAX, outline=is_lazy, omits_hops=True)
-        self._shown = History(map(CoordinationRecord.from_engine, reader.history(chosen)))
         super().__init__(
             {**status, "states": without_runs(status["states"], self.runs)},
             [record.coordination_id for record in work.open],
-            _LoadedOnUse(self._shown, reading.fresh()) if is_lazy else self._shown,
+            _latest(reading),
         )
         self._open = work.open
         self.read_at = datetime.now(timezone.utc)
@@ -109,7 +87,7 @@ class DeploymentOverview(Overview):
             self._active_table(),
             *_tables("contended locks", contended),
             *_tables("queues", self.queues),
-            *_tables("latest", self._shown),
+            *_tables("latest", self.latest),
         ]
         sections: list[Section] = [Facts(list(self._facts()))]
         for table in tables:
@@ -157,6 +135,16 @@ class DeploymentOverview(Overview):
             for it in reversed(self._open)
         ]
         return Table("active", ("id", "state", "stores", "open for", "process"), rows)
+
+
+def _latest(deployment: Deployment) -> History:
+    def read(chosen: dict[str, Any]) -> History:
+        return History(map(CoordinationRecord.from_engine, deployment.reader.history(chosen)))
+
+    latest = read(latest_filter(deployment.database))
+    if deployment.database is None or not latest:
+        return latest
+    return completed(latest, read(small_filter(latest)), deployment.database)
 
 
 def cluster_of(deployment: Deployment, is_configured: bool) -> ClusterStatus | None:

@@ -33,6 +33,7 @@ use super::{PostgresJournal, event_table, instances, run_table, services};
 use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
+    results,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
@@ -283,6 +284,11 @@ pub(crate) async fn history(
     let of_states =
         if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
     let is_whole = if filter.omits_hops { IS_WHOLE } else { "true" };
+    let is_skipped = if filter.only_small {
+        table::has_large_values(&["operations", "metadata", "steps_summary"])
+    } else {
+        "false".to_owned()
+    };
     let is_summary = filter.omits_values();
     let columns = if is_summary { SUMMARY_COLUMNS.as_str() } else { COLUMNS };
     let read = if is_summary { StoredRow::read_summary } else { StoredRow::read };
@@ -293,7 +299,7 @@ pub(crate) async fn history(
          AND ($4::timestamptz IS NULL OR t.created_at >= $4) \
          AND ($5::timestamptz IS NULL OR t.created_at <= $5) AND {is_open} AND {is_whole} \
          AND ($7::timestamptz IS NULL OR (t.created_at, t.position) < ($7, $8::bigint)) \
-         ORDER BY t.created_at DESC, t.position DESC LIMIT $6"
+         AND NOT {is_skipped} ORDER BY t.created_at DESC, t.position DESC LIMIT $6"
     );
     // Text search filters the rows on the client, so it may need more rows than the limit. Read
     // them in pages.
@@ -312,6 +318,10 @@ pub(crate) async fn history(
             if found.len() + matching.len() < filter.limit && table::may_match(row, filter)? {
                 matching.push(read(row)?);
             }
+        }
+        if filter.only_small {
+            // The large results of an open saga are outside its row.
+            matching.retain(|it| results::missing(&it.stored).next().is_none());
         }
         if !filter.outline {
             table::restore_results(connection, &mut matching).await?;

@@ -262,13 +262,18 @@ pub(crate) async fn list(
     let order = format!("ORDER BY at DESC, id DESC LIMIT {limit}");
     let selects: Vec<_> = selects.iter().map(|select| format!("({select} {order})")).collect();
     let selects = selects.join(" UNION ALL ");
-    let columns = if filter.is_summary { SUMMARY_COLUMNS.as_str() } else { COLUMNS };
+    let columns = match (filter.is_summary, filter.keeps_small_arguments) {
+        (false, _) => COLUMNS,
+        (true, false) => SUMMARY_COLUMNS.as_str(),
+        (true, true) => table::ARGUMENT_COLUMNS.as_str(),
+    };
     let sql = format!(
         "SELECT {columns} FROM (SELECT * FROM ({selects}) AS candidates {order}) AS page \
          JOIN coordination_transactions t ON t.coordination_id = page.id"
     );
     let rows = connection.query(&sql, &parameters).await?;
-    let read = if filter.is_summary { StoredRow::read_summary } else { StoredRow::read };
+    let omits_arguments = filter.is_summary && !filter.keeps_small_arguments;
+    let read = if omits_arguments { StoredRow::read_summary } else { StoredRow::read };
     let found = rows.iter().map(|row| Ok(read(row)?.stored));
     let mut found: Vec<_> = found.collect::<Result<_>>()?;
     tails::count(connection, found.iter_mut()).await?;

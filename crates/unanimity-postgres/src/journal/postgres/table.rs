@@ -45,9 +45,35 @@ const WITHOUT_RUN_RESULT: &str = r#"CASE WHEN t.state = 'committed'
     || substring(right(t.steps_summary::text, 8192)
         FROM '^.*(,"started_at":[0-9]+,"completed_at":[0-9]+[}]],"run":[{]"batches":.*)$') END"#;
 
+/// The condition that the values in these columns and the row's binary data are too large for a
+/// list. The size after compression is tested first, because it needs no decompression.
+pub(crate) fn has_large_values(columns: &[&str]) -> String {
+    const BYTES_MAX: usize = 8192;
+    let bytes = &COLUMNS[COLUMNS.find("(SELECT").unwrap_or_default()..];
+    let tests = columns.iter().map(|it| {
+        format!("pg_column_size(t.{it}) > {BYTES_MAX} OR octet_length(t.{it}::text) > {BYTES_MAX}")
+    });
+    let tests = tests.collect::<Vec<_>>().join(" OR ");
+    format!("(({tests} OR octet_length({bytes}) > {BYTES_MAX}) IS TRUE)")
+}
+
 /// Like [`COLUMNS`], without large values of operations and large results. A row with an unexpected
 /// layout is read whole.
 pub(crate) static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
+    // The first size is that after compression.
+    let is_large =
+        "(pg_column_size(t.operations) > 1024 OR octet_length(t.operations::text) > 8192)";
+    // `read_summary` drops an operation's references to binary data, unless its map is escaped.
+    summary_columns(is_large, r#"strpos(t.operations::text, '"$map"') > 0"#)
+});
+
+/// Like [`SUMMARY_COLUMNS`], but [`StoredRow::read`] can decode the operations that are small.
+pub(crate) static ARGUMENT_COLUMNS: LazyLock<String> =
+    LazyLock::new(|| summary_columns(&has_large_values(&["operations"]), "true"));
+
+/// Replaces the operations by their outlines if they meet the condition `is_large`. Other
+/// operations come with their binary data if they meet `uses_bytes`.
+fn summary_columns(is_large: &str, uses_bytes: &str) -> String {
     let outlines = "(SELECT json_agg(json_strip_nulls(json_build_object('store', o.store_name, \
             'type', nullif(o.operation_type, ''), 'operation_id', \
             nullif(o.operation_id, o.coordination_id || ':' || o.sequence_number))) \
@@ -61,22 +87,18 @@ pub(crate) static SUMMARY_COLUMNS: LazyLock<String> = LazyLock::new(|| {
         THEN (SELECT json_agg((SELECT json_object_agg(f.key, f.value) FROM json_each(s.step) f
                 WHERE f.key <> 'result') ORDER BY s.rank)::text
             FROM json_array_elements(t.steps_summary) WITH ORDINALITY AS s(step, rank)) END"#;
-    // The first size is that after compression.
-    let is_large =
-        "(pg_column_size(t.operations) > 1024 OR octet_length(t.operations::text) > 8192)";
     let (first, bytes) = COLUMNS.split_at(COLUMNS.find("(SELECT").unwrap_or_default());
     let operations = format!("CASE WHEN {is_large} THEN {outlines} END");
     let steps = format!("coalesce({WITHOUT_RUN_RESULT}, {of_saga}, t.steps_summary::text)");
     let first = first
         .replace("t.operations::text", &format!("coalesce({operations}, t.operations::text)"))
         .replace("t.steps_summary::text", &steps);
-    // `read_summary` drops an operation's references to binary data, unless its map is escaped.
     let needs_bytes = format!(
         r#"strpos(t.metadata::text, '"$at"') > 0
-        OR CASE WHEN NOT {is_large} THEN strpos(t.operations::text, '"$map"') > 0 END"#
+        OR CASE WHEN NOT {is_large} THEN {uses_bytes} END"#
     );
     format!("{first} CASE WHEN {needs_bytes} THEN {bytes} END")
-});
+}
 
 /// Which part of a row to read.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -50,7 +50,7 @@ def operators(context: PageContext, frame: Frame) -> Response:
         if record._run is None:
             found += [(one, link_to(record.coordination_id)) for one in interventions_in(record)]
     for run in _runs(context, records):
-        of_run = interventions_in_run(run, context.reader.read_run(run.coordination_id))
+        of_run = interventions_in_run(run, context.reader.read_inbox(run.coordination_id))
         found += [(one, link_to_run(run.coordination_id)) for one in of_run]
     found.sort(key=lambda pair: pair[0].at or _NEVER, reverse=True)
     rows = [(time_ago(one.at), one.who, one.did, one.why, link) for one, link in found[:_ROWS]]

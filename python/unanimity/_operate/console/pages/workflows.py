@@ -1,6 +1,7 @@
 """The list of workflow runs, below the queues and schedules.
 
-Invariant: it reads one page of the journal's index of runs, and the inputs of those runs.
+Invariant: it reads one page of the journal's index of runs, and the inputs of those runs. It
+leaves large inputs in PostgreSQL.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ...._workflows.client.run_listing import (
     summary_of,
 )
 from ...._workflows.declarations.remote_workflows import named_arguments
+from ...._workflows.replay.recorded_values import REMOTE_TIME
 from ..html.actions import actions, checkbox, count_runs, for_selected
 from ..html.frame import Frame, notice, page, pager
 from ..html.markup import (
@@ -86,7 +88,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
         [it for it, _ in found],
         latest_reruns(context.reader.states, (it for _, it in found)),
     )
-    cells = [_row(it, _arguments(context, it.id), reruns.get(it.id)) for it in runs]
+    cells = [_row(it, _arguments(context, row), reruns.get(it.id)) for it, row in found]
     rows = tag("section", table(_HEADERS, cells, empty), for_selected() if runs else None, links)
     kinds = () if cursor or any(query.values()) else KINDS
     # Each part keeps its position, so that a refresh does not disturb the form below it.
@@ -145,6 +147,7 @@ def _read_page(
     if before is not None and not start:
         start = f"{max(int(before.timestamp() * 1e6), 0)}-0"
     chosen, period = _filter(query, start), Selection(since=after, until=before)
+    chosen["small_arguments"] = context.source.database is not None
     end, cursor = time.monotonic() + _SEARCH_SECONDS, None
     roster = read_roster(context.reader, context.alive)
     while True:
@@ -165,12 +168,18 @@ def _read_page(
         chosen = {**chosen, "before_time": rows[-1]["started_at"], "before_id": rows[-1]["id"]}
 
 
-def _arguments(context: PageContext, run_id: str) -> str:
+def _arguments(context: PageContext, run: Mapping[str, Any]) -> str | Markup:
     """Summarize the input of a run, without its credentials."""
-    row = context.reader.describe(run_id)
-    given = {} if row is None else row["operations"][0].get("arguments") or {}
+    if "arguments" not in run:
+        row = context.reader.describe(run["id"])
+        given = {} if row is None else row["operations"][0].get("arguments") or {}
+    elif (given := run["arguments"]) is None:
+        return tag("span", "too large to list", class_="note")
     if REMOTE_ARGUMENTS[0] in given:
-        given = named_arguments(given, RunHistory(context.reader.read_run(run_id) or "[[], []]"))
+        # Only the history has the names of positional arguments, which decide what is masked.
+        needs_names = given[REMOTE_ARGUMENTS[0]] or REMOTE_TIME in given
+        history = context.reader.read_run(run["id"]) if needs_names else None
+        given = named_arguments(given, RunHistory(history or "[[], []]"))
     values = masked(given, secrets_in_value(given), SHORTENED._replace(total=_ARGUMENT_CHARACTERS))
     text = ", ".join(f"{name}={as_json(shortened(it))}" for name, it in values.items())
     is_long = len(text) > _ARGUMENT_CHARACTERS
@@ -185,7 +194,7 @@ def _state(run: WorkflowSummary, rerun: Rerun | None) -> Markup:
     return tag("span", tag("span", run.state, class_="pill quiet"), " ", link, class_="number")
 
 
-def _row(run: WorkflowSummary, arguments: str, rerun: Rerun | None) -> tuple[object, ...]:
+def _row(run: WorkflowSummary, arguments: str | Markup, rerun: Rerun | None) -> tuple[object, ...]:
     so_far = tag("span", age(run.started_at), " so far", class_="number note")
     return (
         tag("span", checkbox(run.id), link_to_run(run.id), class_="choice"),
