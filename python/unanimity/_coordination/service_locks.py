@@ -23,7 +23,7 @@ from .._backends.locks.block_locks import LentLock, is_listed
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import OwnedName, owned_name
 from .._backends.locks.releasing import acquire_after_retries, release_or_retry
-from .._backends.locks.waits import copy_wait
+from .._backends.locks.waits import wait_of
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
 from .._exceptions import (
@@ -410,5 +410,5 @@ def _lock_error(resource_id: str, result: LockAcquisitionResult) -> LockError:
         error.deadlock_cycle = result.deadlock_cycle
         return error
     timeout = LockTimeout(message)
-    copy_wait(result, timeout)
+    vars(timeout)["_lock_wait"] = wait_of(result)
     return timeout

@@ -53,8 +53,7 @@ def redrive_verb(arguments: Namespace) -> int:
     """Retry a parked step."""
     operation = arguments.operation
     with open_deployment(arguments) as deployment:
-        reader = deployment.reader
-        parked = parked_steps(reader, id=arguments.coordination)
+        parked = parked_steps(deployment.reader, id=arguments.coordination)
         if call_in(operation) and all(it.operation_id != operation for it in parked):
             # `show` prints this id for a step of a workflow.
             operation = arguments.operation = f"{operation}:0"
@@ -65,7 +64,7 @@ def redrive_verb(arguments: Namespace) -> int:
         # them.
         if not arguments.dry_run or len(letters) > 1:
             return _redrive_one(deployment, letters, arguments)
-        plan = plan_of(reader, deployment.services(), letters)
+        plan = plan_of(deployment, letters)
     return _print_outcome(plan, plan.counts(), arguments)
 
 
@@ -76,7 +75,7 @@ def redrive_all_verb(arguments: Namespace) -> int:
         letters = parked_steps(reader, arguments.store, arguments.message, arguments.coordination)
         if not letters:
             raise _not_parked("matches these options")
-        plan = plan_of(reader, deployment.services(), letters)
+        plan = plan_of(deployment, letters)
         reason = signed_reason(arguments.reason)
         counts = plan.counts() if arguments.dry_run else plan.carry_out(reader, reason)
     return _print_outcome(plan, counts, arguments)

@@ -26,11 +26,12 @@ from .._observe.history.census import RUN_STATES, UNLIMITED, Census, without_run
 from .._observe.history.disk_space import full_disk
 from .._observe.history.records import ALL, CoordinationRecord, History, history_filter
 from .._operate.control.client import ServiceClient
+from .._operate.control.redriving import awaiting_operator
 from .._operate.control.store_states import StoreState, one_per_store, states_of
 from .._values.masking.credentials import secrets_in_value
 from .._views.masked import masked
 from .._views.shortened import shortened
-from .._workflows.client.run_listing import read_runs, reject_dispatcher, run_filter, summary_of
+from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
@@ -119,13 +120,9 @@ def status_verb(arguments: Namespace) -> int:
     with open_deployment(arguments) as deployment:
         reader, status = deployment.reader, deployment.status
         census = Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED)
-        # A failed coordination that is still open is waiting for an operator.
-        chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
-        failed = reader.history(chosen)
-        parked = [row["id"] for row in read_runs(reader, run_filter(None, "parked", None))]
+        waiting = list(awaiting_operator(reader))
         others = len(deployment.service_processes())
         stores = stores_held_up(reader, arguments.journal)
-    waiting = list(dict.fromkeys([*(row["coordination_id"] for row in failed), *parked]))
     status["runs"] = dict(census.totals())
     status["needs_operator"] = waiting
     status["stores_held_up"] = stores

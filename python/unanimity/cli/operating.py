@@ -16,22 +16,13 @@ from .._base.arguments import parse_time
 from .._base.formatting import count_of, plain
 from .._base.users import user_name
 from .._exceptions import InvalidRequest
-from .._operate.control.workflow_actions import LIMITS, Operator, check_override
+from .._operate.control.workflow_actions import LIMITS, check_override
 from .._workflows.client.bulk_actions import BulkResult, Selection
 from .._workflows.client.reruns import Answers, note_on_cleanup
 from .output import UsageError, print_json, report, say, warn
 from .progress import Progress
-from .services import is_in_cluster, reader_in_cluster, services_of
 from .signature import signed_reason
-from .workflows import in_own_service, labels_of
-
-
-def _operator(arguments: Namespace) -> Operator:
-    journal = arguments.journal
-    if is_in_cluster(journal):
-        return Operator(services_of(reader_in_cluster(journal), journal), None)
-    # In an incident, a running service may be hung or about to be replaced.
-    return Operator((), partial(in_own_service, journal, settings=arguments.settings))
+from .workflows import labels_of, operator_of
 
 
 def queue_verb(arguments: Namespace) -> int:
@@ -47,7 +38,7 @@ def queue_verb(arguments: Namespace) -> int:
         except InvalidRequest as error:
             raise UsageError(str(error)) from None
     action, reason = arguments.what.replace("-", "_"), arguments.reason or ""
-    queue = _operator(arguments).change_queue(arguments.name, action, reason, user_name(), limits)
+    queue = operator_of(arguments).change_queue(arguments.name, action, reason, user_name(), limits)
     report(arguments, queue, queue.to_text())
     return 0
 
@@ -70,7 +61,7 @@ def _confirm(cleanup: Sequence[str]) -> None:
 
 def rerun_verb(arguments: Namespace) -> int:
     """Run a finished run again, or print the plan."""
-    operator, chosen = _operator(arguments), (arguments.run, arguments.id, _answers(arguments))
+    operator, chosen = operator_of(arguments), (arguments.run, arguments.id, _answers(arguments))
     if arguments.dry_run:
         plan = operator.plan_rerun(*chosen)
         report(arguments, plan, f"nothing was changed; without --dry-run:\n{plan.to_text()}")
@@ -81,7 +72,7 @@ def rerun_verb(arguments: Namespace) -> int:
         cleanup = operator.plan_rerun(*chosen).cleanup
     if _can_ask(arguments):
         _confirm(cleanup)
-    id = _operator(arguments).rerun(*chosen, signed_reason(None))
+    id = operator_of(arguments).rerun(*chosen, signed_reason(None))
     text, found = (
         f"the rerun of {plain(arguments.run)} is {plain(id)}",
         {"run_id": arguments.run, "id": id},
@@ -107,7 +98,7 @@ def _change_runs(action: str, arguments: Namespace) -> int:
     selection, reason = _selection(action, arguments), signed_reason(arguments.reason)
     if action == "rerun" and _can_ask(arguments):
         chosen = action, selection, reason, _answers(arguments)
-        _confirm(_operator(arguments).change_runs(*chosen, True, lambda _: None).cleanup)
+        _confirm(operator_of(arguments).change_runs(*chosen, True, lambda _: None).cleanup)
     bar: Progress | None = None
     with ExitStack() as stack:
 
@@ -120,7 +111,7 @@ def _change_runs(action: str, arguments: Namespace) -> int:
                 stack.callback(bar.end)
             bar.step_to(result.changed + result.skipped + result.failed)
 
-        result = _operator(arguments).change_runs(
+        result = operator_of(arguments).change_runs(
             action, selection, reason, _answers(arguments), arguments.dry_run, show
         )
         show(result)

@@ -10,7 +10,7 @@ from typing import Any
 from .._base.journal_address import shown_journal
 from .._base.timeouts import with_timeout
 from .._exceptions import StoreError
-from ..stores import PostgresStore
+from .._operate.control.health import fetch
 
 __all__ = ["query"]
 
@@ -19,16 +19,8 @@ _TIMEOUT_SECONDS = 10.0
 
 def query(dsn: str, statement: str, *parameters: str) -> list[dict[str, Any]]:
     """Run a query and return its rows. Raises `StoreError` if the server does not respond."""
-    return asyncio.run(_query(dsn, statement, list(parameters)))
-
-
-async def _query(dsn: str, statement: str, parameters: list[str]) -> list[dict[str, Any]]:
-    store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
-    store._native.skip_set_up()
     try:
-        return await with_timeout(store.fetch(statement, parameters), _TIMEOUT_SECONDS)
+        return asyncio.run(with_timeout(fetch(dsn, statement, *parameters), _TIMEOUT_SECONDS))
     except asyncio.TimeoutError:
         message = f"{shown_journal(dsn)} did not respond within {_TIMEOUT_SECONDS:g} s"
         raise StoreError(message) from None
-    finally:
-        await store.close()

@@ -48,9 +48,8 @@ def recover_verb(arguments: Namespace) -> int:
             "recover requires the stores; specify --store NAME=KIND:WHERE for each one, or "
             "--stores MODULE:NAME"
         )
-    open_now = _orphaned_coordinations(journal)
+    open_now, blocks = _abandoned(journal)
     check_paths(stores, {name for one in open_now for name in one.participating_stores})
-    blocks = _abandoned_blocks(journal)
     check_paths(stores, {name for one in blocks for name in one.stores})
     if arguments.dry_run:
         return _preview(open_now, blocks, stores, as_json=arguments.json)
@@ -61,7 +60,7 @@ def recover_verb(arguments: Namespace) -> int:
         report, reasons = call_service(
             journal, stores, arguments.settings, _recover, takes_locks=bool(blocks)
         )
-    still_open = _orphaned_coordinations(journal)
+    still_open, blocks = _abandoned(journal)
     left = find_missing_stores(still_open, stores)
     # Coordinations that are still open although all their stores were given.
     unfinished = {
@@ -69,7 +68,7 @@ def recover_verb(arguments: Namespace) -> int:
         for one in still_open
         if not set(one.participating_stores) - stores.keys()
     }
-    unfinished |= {it.id: _obstacle(it, stores) for it in _abandoned_blocks(journal)}
+    unfinished |= {it.id: _obstacle(it, stores) for it in blocks}
     done = {name: [id for id in ids if id not in unfinished] for name, ids in vars(report).items()}
     done["in_doubt"] = report.in_doubt
     if arguments.json:
@@ -122,20 +121,13 @@ def _preview(
     return 0
 
 
-def _orphaned_coordinations(journal: str) -> list[CoordinationRecord]:
-    """Return the open coordinations that are not owned by a live process."""
+def _abandoned(journal: str) -> tuple[list[CoordinationRecord], list[Record]]:
+    """Return the open coordinations without a live owner, and the blocks to be restored."""
+    blocks = storage.records().values() if (storage := Storage.at(journal)) else ()
     with open_reader(journal) as reader:
         alive = reader.status()["instances_alive"]
-        return [one for one in open_coordinations(reader, ALL) if one.owner not in alive]
-
-
-def _abandoned_blocks(journal: str) -> list[Record]:
-    """Return the protected blocks that are waiting to be restored."""
-    if (storage := Storage.at(journal)) is None or not (records := storage.records()):
-        return []
-    with open_reader(journal) as reader:
-        alive = reader.status()["instances_alive"]
-    return [it for it in records.values() if it.problem or it.owner not in alive]
+        orphans = [one for one in open_coordinations(reader, ALL) if one.owner not in alive]
+    return orphans, [it for it in blocks if it.problem or it.owner not in alive]
 
 
 def _obstacle(block: Record, stores: Collection[str]) -> str:

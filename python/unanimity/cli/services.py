@@ -45,6 +45,7 @@ __all__ = [
     "reader_in_cluster",
     "service_with",
     "services_by_owner",
+    "services_in_cluster",
     "services_of",
 ]
 
@@ -73,6 +74,11 @@ def deployment_at(
 
 def reader_in_cluster(journal: str) -> ServiceClient:
     """Return a running service through which a cluster journal can be read."""
+    return services_in_cluster(journal)[0]
+
+
+def services_in_cluster(journal: str) -> list[ServiceClient]:
+    """Return the running services of a cluster journal. Raises JournalError if there is none."""
     deployment = deployment_at(journal)
     services = _clients(deployment)
     if not services:
@@ -82,7 +88,7 @@ def reader_in_cluster(journal: str) -> ServiceClient:
             "this user on this machine; run this command where such a service is running, or "
             "specify --journal PATH"
         )
-    return services[0]
+    return services
 
 
 def all_in_cluster(journal: str, arguments: Namespace) -> list[ServiceClient]:
@@ -92,7 +98,7 @@ def all_in_cluster(journal: str, arguments: Namespace) -> list[ServiceClient]:
             "this journal is in a cluster, so this command uses the stores of the running "
             "services; omit --store and --stores"
         )
-    return services_of(reader_in_cluster(journal), journal)
+    return services_in_cluster(journal)
 
 
 def call_service(

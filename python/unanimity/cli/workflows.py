@@ -6,14 +6,15 @@ import asyncio
 import json
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.formatting import count_of, plain
 from .._base.times import utc_time
 from .._coordination.internals import Internals
-from .._exceptions import ConfigError, InvalidUse, JournalError
+from .._exceptions import ConfigError
+from .._operate.control.workflow_actions import Operator
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
 from .._views.text import text_table
@@ -29,7 +30,7 @@ from .._workflows.worker.deployment_check import check_open_runs, check_schedule
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, report, say, warn
-from .services import call_service, is_in_cluster, reader_in_cluster, services_of
+from .services import call_service, is_in_cluster, services_in_cluster
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
@@ -115,7 +116,7 @@ def send_verb(arguments: Namespace) -> int:
             f"VALUE is not valid JSON: {error}; a string needs quotes, as in '\"yes\"'"
         ) from None
     message = {"run_id": arguments.id, "topic": arguments.topic, "value": value}
-    is_sent = _send(arguments.journal, **message, id=arguments.message_id)
+    is_sent = operator_of(arguments).send(**message, id=arguments.message_id)
     text = "sent" if is_sent else f"the run {arguments.id} has finished; nothing was sent"
     report(arguments, {"sent": is_sent}, text)
     return 0 if is_sent else 1
@@ -135,18 +136,12 @@ def in_own_service(
     return call_service(journal, {}, config, call, workflows=[])
 
 
-def _send(journal: str, **message: Any) -> bool:
-    """Send a message. In a cluster, this needs a running service that has workflows."""
-    if not is_in_cluster(journal):
-        return in_own_service(journal, lambda it: it.send(**message))
-    for service in services_of(reader_in_cluster(journal), journal):
-        # A service that was created without workflows cannot do this.
-        with suppress(InvalidUse):
-            return bool(service.work("send", **message))
-    raise JournalError(
-        "this journal is in a cluster, and no running service on this machine has workflows; "
-        "start one with CoordinationService(..., workflows=[...])"
-    )
+def operator_of(arguments: Namespace) -> Operator:
+    """Return the object that acts on workflows. A cluster needs a running service for that."""
+    if is_in_cluster(arguments.journal):
+        return Operator(services_in_cluster(arguments.journal), None)
+    # In an incident, a running service may be hung or about to be replaced.
+    return Operator((), partial(in_own_service, arguments.journal, settings=arguments.settings))
 
 
 def check_workflows_verb(arguments: Namespace) -> int:

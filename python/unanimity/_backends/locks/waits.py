@@ -19,8 +19,3 @@ def wait_of(failure: object) -> Wait | None:
     """Return the wait behind an exception or a result, if a built-in manager has reported one."""
     facts = getattr(failure, "_lock_wait", None)
     return None if facts is None else Wait(*facts)
-
-
-def copy_wait(source: object, target: object) -> None:
-    """Give `target` the facts of the failure from which it was created."""
-    vars(target)["_lock_wait"] = getattr(source, "_lock_wait", None)

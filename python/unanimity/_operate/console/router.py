@@ -303,7 +303,7 @@ def _send(source: Deployment, values: Mapping[str, str], reason: str) -> tuple[s
 def _schedule(
     command: str, source: Deployment, values: Mapping[str, str], reason: str
 ) -> tuple[str, str]:
-    run_id = source.change_schedule(values["schedule"], command, reason, values["by"])
+    run_id = source.operator().change_schedule(values["schedule"], command, reason, values["by"])
     if run_id is not None:
         return url_of("/run", id=run_id), "The run was started"
     return "/workflows?show=schedules", f"{values['schedule']} was {command}d"

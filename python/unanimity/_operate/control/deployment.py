@@ -8,7 +8,7 @@ opened for writing for only one change, because each opening of a journal provid
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ..._backends.consensus.views import ClusterStatus
 from ..._base.arguments import NAME_MAX, checked_text
-from ..._base.contexts import contextmanager
 from ..._base.forks import cached_property
 from ..._base.formatting import journal_options
 from ..._base.ids import mint
@@ -26,18 +25,10 @@ from ..._base.workflow_names import call_in
 from ..._config.node import has_cluster
 from ..._coordination.dropped_work import items_in
 from ..._engine import CANCEL_TOPIC, DISMISSED_TOPIC, DROPPED_ID, RETRY_TOPIC, JournalReader
-from ..._exceptions import (
-    ConfigError,
-    ConsensusError,
-    InvalidRequest,
-    InvalidUse,
-    JournalError,
-    UnanimityError,
-)
+from ..._exceptions import ConfigError, ConsensusError, InvalidRequest, JournalError, UnanimityError
 from ..._observe.history.records import ALL
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
-from ..._workflows.client.schedules import change
 from ..._workflows.client.step_records import describe_or_step
 from ..._workflows.replay.recorded_values import plain
 from .client import ServiceClient, running_services
@@ -48,7 +39,7 @@ from .locks import Locks, read_locks
 from .redriving import parked_steps, plan_of
 from .service_reader import ServiceReader
 from .stuck import AFTER_SECONDS, OpenWork, find_open_work, open_coordinations
-from .workflow_actions import InOwnService, Operator, no_service
+from .workflow_actions import InOwnService, Operator
 
 if TYPE_CHECKING:
     from ..._backends.locks.native import NativeLockManager
@@ -177,15 +168,13 @@ class Deployment:
     def _writer(self) -> AbstractContextManager[Reader]:
         return self.open_for_writing() if self.open_for_writing else nullcontext(self.reader)
 
-    @contextmanager
-    def _driver_of(self, coordination_id: str) -> Iterator[Reader]:
-        """Yield the reader that can change a coordination: its service, if that is running."""
+    def _driver_of(self, coordination_id: str) -> AbstractContextManager[Reader]:
+        """Open the reader that can change a coordination: its service, if that is running."""
         reject_dispatcher(coordination_id)
         if self.reader.describe(coordination_id) is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
         service = self.driver_of(coordination_id)
-        with self._writer() if service is None else nullcontext(service) as driver:
-            yield driver
+        return self._writer() if service is None else nullcontext(service)
 
     # ---- queries ----------------------------------------------------------------------------
 
@@ -292,7 +281,7 @@ class Deployment:
         letters = parked_steps(self.reader, store)
         if cause is not None:
             letters = [letter for letter in letters if cause_of(letter) == cause]
-        plan = plan_of(self.reader, self.services(), letters)
+        plan = plan_of(self, letters)
         with self._writer() as reader:
             counts = plan.carry_out(reader, reason)
         count = counts["now"] + counts["later"]
@@ -348,19 +337,8 @@ class Deployment:
         self._open_run(run_id)
         self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
 
-    def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
-        """Pause or resume a schedule, or run it now and return the id of the run."""
-        for service in self.services().values():
-            # A service that was created without workflows cannot do this.
-            with suppress(InvalidUse):
-                return service.change_schedule(id, command, reason, by)
-        if self.in_own_service is None:
-            raise no_service()
-        run_id: str | None = self.in_own_service(lambda it: change(it.get_schedule(id), command))
-        return run_id
-
     def operator(self) -> Operator:
-        """Return the object that changes queues, reruns runs, and acts on many runs."""
+        """Return the object that changes queues and schedules, reruns runs, and acts on many runs."""
         return Operator(self.services().values(), self.in_own_service)
 
     def _follow_joins(self, run_id: str) -> str:

@@ -67,13 +67,13 @@ async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
             name = name_of("lock_manager", manager)
             if locks.backend == "postgres":
                 dsn = locks.postgres.connection_string or database
-                probes.append(probed("lock_manager", name, partial(_query, dsn)))
+                probes.append(probed("lock_manager", name, partial(fetch, dsn)))
             else:
                 probes.append(probe_manager(name, manager))
     with suppress(ConfigError):
         if bus.backend in ("postgres", "nats"):
             # Opening a bus would create its tables or its stream.
-            reach = partial(_query if bus.backend == "postgres" else _connect, bus.url or database)
+            reach = partial(fetch if bus.backend == "postgres" else _connect, bus.url or database)
             name = name_of("event_bus", event_bus_of(config, None))
             probes.append(probed("event_bus", name, reach))
     if has_cluster(config):
@@ -102,13 +102,14 @@ async def _probe_nodes(config: CoordinationConfig) -> list[Problem]:
         return [] if is_running else [Problem("majority", "the cluster", str(error))]
 
 
-async def _query(dsn: str) -> None:
+async def fetch(dsn: str, statement: str = "SELECT 1", *parameters: str) -> list[dict[str, Any]]:
+    """Run a query in PostgreSQL, without creating the tables of a store."""
     from ...stores import PostgresStore
 
     store = PostgresStore(dsn, name="probe", min_connections=1, max_connections=2)
     store._native.skip_set_up()
     try:
-        await store.fetch("SELECT 1")
+        return await store.fetch(statement, list(parameters))
     finally:
         await store.close()
 

@@ -7,19 +7,18 @@ if it is not responding.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ..._base.batches import batches
-from ..._base.workflow_names import call_in, workflows_in
+from ..._base.workflow_names import call_in
 from ..._engine import JournalReader
 from ..._observe.history.records import ALL, history_filter
 from ..._observe.history.steps import DeadLetter, chosen_letters, is_projection
 from ..._workflows.client.run_listing import read_runs, run_filter
 
 if TYPE_CHECKING:
-    from .deployment import Reader, Service
+    from .deployment import Deployment, Reader, Service
 
 # Steps per call to a service: few enough to finish within the timeout on a slow disk.
 _BATCH = 500
@@ -64,29 +63,34 @@ def _ids(letters: list[DeadLetter]) -> list[tuple[str, str]]:
     return [(letter.operation_id, letter.coordination_id) for letter in letters]
 
 
-def plan_of(reader: Reader, services: Mapping[str, Service], letters: list[DeadLetter]) -> Plan:
-    """Assign each step to a process, without changing anything."""
-    status = reader.status()
+def awaiting_operator(reader: Reader) -> dict[str, str]:
+    """Return the owners of the coordinations and runs that are waiting for an operator, by id."""
+    # A failed coordination that is still open is waiting for an operator.
     chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
     owners = {row["coordination_id"]: row["owner"] for row in reader.history(chosen)}
-    if any(workflows_in([one.store]) for one in letters):
-        runs = {it["id"]: it["owner"] for it in read_runs(reader, run_filter(None, "parked", None))}
-        for one in letters:
-            if (call := call_in(one.coordination_id)) is not None and call[0] in runs:
-                owners.setdefault(one.coordination_id, runs[call[0]])
+    runs = read_runs(reader, run_filter(None, "parked", None))
+    return owners | {it["id"]: it["owner"] for it in runs}
+
+
+def plan_of(deployment: Deployment, letters: list[DeadLetter]) -> Plan:
+    """Assign each step to a process, without changing anything."""
+    reader, services, alive = deployment.reader, deployment.services(), deployment.processes()
+    owners = awaiting_operator(reader)
+    for one in letters:
+        call = call_in(one.coordination_id)
+        if call is not None and call[0] in owners:
+            owners.setdefault(one.coordination_id, owners[call[0]])
     # Drop the steps that are no longer parked, because they were retried after they were read.
     letters = [one for one in letters if is_projection(one) or one.coordination_id in owners]
     plan, now = Plan(), dict[str, list[DeadLetter]]()
     for letter in letters:
         owner = owners.get(letter.coordination_id, "")
-        is_alive = owner in status["instances_alive"]
-        if is_projection(letter) or (not is_alive and isinstance(reader, JournalReader)):
+        if is_projection(letter) or (owner not in alive and isinstance(reader, JournalReader)):
             plan.later.append(letter)
         elif owner in services:
             now.setdefault(owner, []).append(letter)
         else:
-            successor = "a service that takes over these steps"
-            process = status["processes"].get(owner, f"instance {owner}") if is_alive else successor
+            process = alive.get(owner, "a service that takes over these steps")
             plan.left[process] = plan.left.get(process, 0) + 1
     plan.now = [(services[owner], letters) for owner, letters in now.items()]
     return plan

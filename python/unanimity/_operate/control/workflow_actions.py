@@ -20,6 +20,7 @@ from ..._workflows.client.dispatcher_listing import QueueChange, QueueSummary
 from ..._workflows.client.queue_handle import QueueHandle
 from ..._workflows.client.reruns import Answers, PlannedStep, RerunPlan
 from ..._workflows.client.run_listing import reject_dispatcher
+from ..._workflows.client.schedules import change
 from ..._workflows.declarations.queues import Queue
 
 if TYPE_CHECKING:
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
 
 Report = Callable[[dict[str, Any]], object]
 """Receives the progress of an operation."""
-InOwnService = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
+_Call = Callable[[Any], Coroutine[Any, Any, Any]]
+InOwnService = Callable[[_Call], Any]
 """Starts a service without stores and workflows, calls a function with it, and closes it."""
 
 _QUEUE_ACTIONS = ("pause", "resume", "override", "clear_override")
@@ -139,14 +141,6 @@ def wording_of(kind: str, arguments: Mapping[str, Any]) -> str:
     return f"{action} all runs that match a filter"
 
 
-def no_service() -> InvalidRequest:
-    """Create the error for an action that no service can perform."""
-    return InvalidRequest(
-        "no running service on this machine has workflows; start one with "
-        "CoordinationService(..., workflows=[...])"
-    )
-
-
 @dataclass(frozen=True)
 class Operator:
     """Acts through the first of these services that has workflows, or else through its own."""
@@ -196,11 +190,31 @@ class Operator:
         )
         return bulk_actions.BulkResult(**found)
 
+    def change_schedule(self, id: str, command: str, reason: str, by: str) -> Any:
+        """Pause or resume a schedule, or run it now and return the id of the run."""
+        return self._act(
+            lambda it: it.change_schedule(id, command, reason, by),
+            lambda it: change(it.get_schedule(id), command),
+        )
+
+    def send(self, **message: Any) -> Any:
+        """Call `CoordinationService.send` with these arguments."""
+        return self._act(lambda it: it.work("send", **message), lambda it: it.send(**message))
+
     def _call(self, kind: str, arguments: dict[str, Any], report: Report = lambda _: None) -> Any:
+        return self._act(
+            lambda it: it.work(kind, report, **arguments),
+            lambda it: _operate_before_closing(it, kind, arguments, report),
+        )
+
+    def _act(self, ask: Callable[[Service], Any], call: _Call) -> Any:
         for service in self.services:
             # A service that was created without workflows cannot do this.
             with suppress(InvalidUse):
-                return service.work(kind, report, **arguments)
+                return ask(service)
         if self.in_own_service is None:
-            raise no_service()
-        return self.in_own_service(lambda it: _operate_before_closing(it, kind, arguments, report))
+            raise InvalidRequest(
+                "no running service on this machine has workflows; start one with "
+                "CoordinationService(..., workflows=[...])"
+            )
+        return self.in_own_service(call)
