@@ -26,7 +26,7 @@ class Stage(Enum):
     STOP_SERVING = 0.0
 
 
-# A server's pool has just been told to stop, and its idle threads need a moment to exit.
+# A server's pool has just been shut down, and its idle threads need a moment to exit.
 _ENDING_SECONDS = 0.25
 _End = Callable[[Any, float], None]
 _parts: dict[Stage, WeakKeyDictionary[Any, _End]] = {it: WeakKeyDictionary() for it in Stage}

@@ -214,7 +214,7 @@ TABLE = (
         Kind("integer", 1, 1_024),
         "The maximum number of threads that run the synchronous methods of each store. Steps and "
         "event handlers use separate pools of the same size. If this is 1, all stores share their "
-        "pools. The Rust engine has two worker threads of its own, or one if this is 1. For a "
+        "pools. The Rust engine has two dedicated worker threads, or one if this is 1. For a "
         "service created with no `config` or with a plain mapping, the default is 16.",
         20,
     ),

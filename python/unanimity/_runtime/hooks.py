@@ -133,7 +133,7 @@ def hash_gathers(function: Callable[[Any], int]) -> None:
 
 
 def replace_thread(thread: Future[Any], loop: asyncio.AbstractEventLoop) -> None:
-    """Let asyncio's own executor have one more thread, until an abandoned one has ended.
+    """Let asyncio's own executor have one more thread, until an abandoned one has exited.
 
     It may have as few as five, and the whole program needs them, even to look up a host.
     """

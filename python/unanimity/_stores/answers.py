@@ -1,4 +1,4 @@
-"""Recognizes the explicit answers of stores and consensus services that use their own classes.
+"""Recognizes the explicit responses of stores and consensus services that use their own classes.
 
 Invariant: only a value that states a failure counts as one. A store may also return its own data,
 such as a row whose column `status` is "FAILED".
@@ -35,7 +35,7 @@ def _states_failure(answer: object) -> bool:
 
 
 def is_failure(answer: Any) -> bool:
-    """Whether a method that needs no result has returned a failure, and not data of its own."""
+    """Whether a method that needs no result has returned a failure, and not the store's data."""
     if isinstance(answer, (str, Enum)):
         return _states_failure(answer)
     if type(answer) is tuple and len(answer) == 2:
@@ -55,7 +55,7 @@ def is_failure(answer: Any) -> bool:
 
 
 def is_rejection(answer: Any) -> bool:
-    """Whether a truthy answer to a proposal says that it was not accepted."""
+    """Whether a truthy response to a proposal says that it was not accepted."""
     is_pair = isinstance(answer, (tuple, list)) and len(answer) > 0
     return _states_failure(answer) or (is_pair and (answer[0] is False or is_rejection(answer[0])))
 

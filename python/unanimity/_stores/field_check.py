@@ -120,7 +120,7 @@ def _ignored_by_type(operation: dict[str, Any], kind: CoordinationType) -> Itera
         if name in honoured:
             if name == "timeout_seconds" and isinstance(value, (int, float)) and value == 0:
                 yield (
-                    "an operation with timeout_seconds=0 has no timeout of its own; pass a "
+                    "an operation with timeout_seconds=0 has no separate timeout; pass a "
                     "positive number, or None"
                 )
         elif (advice := ignored.get(name) or ignored.get("")) and not _is_default(name, value):

@@ -149,7 +149,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         """Validate the arguments. Nothing is opened until first use."""
         self.node_id = "" if client and node_id is None else checked_text(node_id, "node_id")
         self._is_declared_client = bool(client)
-        # Set before the start by whoever needs the node's own log.
+        # Set before the start if a component needs the node's log.
         self._needs_node = False
         self.cluster_nodes = _nodes(cluster_nodes)
         _check_members(self.node_id, self.cluster_nodes)

@@ -140,12 +140,12 @@ class Owners:
                 self._of_resource.setdefault((claim.name, claim.resource), {})[lock_id] = claim
 
     def released(self, lock_id: str, name: str) -> None:
-        """Note that a lock has ended."""
+        """Note that a lock is no longer held."""
         if (claim := self._take(lock_id, name)) is not None:
             self._drop(claim)
 
     def released_all(self, name: str | None) -> None:
-        """Note that all locks with a name, or else all locks, have ended."""
+        """Note that all locks with a name, or else all locks, are no longer held."""
         for each in [*self._of_name] if name is None else [name]:
             for lock_id in [*self._of_name.get(each, ())]:
                 self.released(lock_id, each)

@@ -71,7 +71,7 @@ _LOG = logger("unanimity")
 _COURTESY_SECONDS = 2
 # The same for a block and a request, which waits for all the blocks on a table.
 _COURTESY_TO_REQUEST_SECONDS = 10
-# How long a request waits for a block of its own process before that is logged.
+# How long a request waits for a block in the same process before that is logged.
 _SILENT_SECONDS = 10
 # How often the record of a request without a caller is looked for.
 _RECORD_SECONDS = 0.1

@@ -311,7 +311,7 @@ class Deployment:
                 raise _finished(call[0])
 
     def _call_of(self, id: str) -> tuple[str, int] | None:
-        """Return the run and the number of a call that is not a coordination of its own."""
+        """Return the run and the number of a call that is not a separate coordination."""
         call = call_in(id)
         return call if call is not None and self.reader.describe(id) is None else None
 

@@ -1,6 +1,6 @@
 """`Inspector`: a read-only view of an entire deployment, for notebooks and scripts.
 
-`location` interprets its arguments, a `Deployment` answers each call, and `overview` combines
+`location` interprets its arguments, a `Deployment` serves each call, and `overview` combines
 everything. Invariants: nothing is written; nothing stays open between calls; a part that cannot be
 read is reported as unknown, never as empty.
 """
