@@ -65,6 +65,7 @@ class Outcomes:
     def __init__(self) -> None:
         self.passed: set[str] = set()
         self.failed: set[str] = set()
+        self.is_complete = True
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
@@ -75,6 +76,14 @@ class Outcomes:
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
             self.failed.add(report.nodeid)
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        # Otherwise the release ignores --jobs if one of its files cannot be imported.
+        session.testsfailed = 0
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        # Set if a worker has died, so that some tests have not run.
+        self.is_complete = not session.shouldfail
 
 
 def covers(entry: str, test: str) -> bool:
@@ -109,8 +118,11 @@ def main(arguments: list[str]) -> int:
         f"release {commit}: {len(outcomes.passed - outcomes.failed)} passed, "
         f"{len(outcomes.failed) - len(broken)} differ as listed, {len(broken)} broken"
     )
-    is_explained = code == pytest.ExitCode.TESTS_FAILED and outcomes.failed and not broken
-    return 0 if is_explained else int(code)
+    if broken or not outcomes.is_complete:
+        return 1
+    # A file that cannot be imported has no tests.
+    explained = pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED
+    return 0 if outcomes.failed and code in explained else int(code)
 
 
 if __name__ == "__main__":
