@@ -423,6 +423,7 @@ async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monke
     tasks that other code also awaits, keep running.
     """
     monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
+    monkeypatch.setattr("unanimity._runtime.gathers._SHARED_SECONDS", 0.25)
     never, log, others = asyncio.Event(), [], []
 
     async def upload():
