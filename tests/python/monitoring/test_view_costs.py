@@ -83,7 +83,7 @@ async def deployment(journal, document):
         waiting = await it.start_workflow(convert, document, "waits")
 
         async def is_waiting():
-            return (await waiting.status()).state == "waiting"
+            return (await waiting.describe()).state in ("waiting", "asleep")
 
         await until(is_waiting)
         put = {"store": "slow", "type": "put", "key": "k", "value": document}

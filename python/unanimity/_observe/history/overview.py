@@ -32,8 +32,8 @@ class Overview(Printed):
     coordinations that are running in this process, and `latest` lists the most recent coordinations
     of all processes.
 
-    If the journal is in PostgreSQL, an overview omits the values of large coordinations.
-    The first use of their `operations`, `metadata` or `steps` blocks while it reads them, and raises
+    If the journal is in PostgreSQL, an overview omits the values of large coordinations. The
+    first use of their `operations`, `metadata` or `steps` blocks to read them, and raises
     `InvalidRequest` if the coordination has been removed. `history()` always reads the values.
 
     Examples:

@@ -338,7 +338,7 @@ class Deployment:
         self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
 
     def operator(self) -> Operator:
-        """Return the object that changes queues and schedules, reruns runs, and acts on many runs."""
+        """Return the object that changes queues and schedules, and acts on one or many runs."""
         return Operator(self.services().values(), self.in_own_service)
 
     def _follow_joins(self, run_id: str) -> str:

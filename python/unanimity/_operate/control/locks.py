@@ -99,7 +99,9 @@ def _records(deployment: Deployment) -> list[ServiceRecord]:
     return parse(deployment.reader.services() or ())
 
 
-def _processes(deployment: Deployment, locks: Locks, records: list[ServiceRecord]) -> dict[str, str]:
+def _processes(
+    deployment: Deployment, locks: Locks, records: list[ServiceRecord]
+) -> dict[str, str]:
     """Name the processes of the requesters, with the owners that the journal records."""
     found = open_coordinations(deployment.reader) if records and locks.infos else []
     owners = {it.coordination_id: it.owner for it in found}

@@ -180,7 +180,7 @@ pub(crate) async fn read(
     id: &CoordinationId,
     query: RunQuery,
 ) -> Result<Option<RunLog>> {
-    let extent = if query.needs_request() { Extent::Whole } else { Extent::State };
+    let extent = if query.needs_request() { Extent::Whole } else { Extent::Outcome };
     let Some(StoredRow { stored, .. }) =
         table::select(connection, &[id.as_str()], extent).await?.pop()
     else {
