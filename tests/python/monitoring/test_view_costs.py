@@ -100,7 +100,11 @@ async def deployment(journal, document):
 
 
 # The server compresses the second document to less than a kilobyte.
-@pytest.mark.parametrize("document", [secrets.token_hex(SIZE // 2), "x" * SIZE], ids=["hex", "x"])
+@pytest.mark.parametrize(
+    "document",
+    [pytest.param(secrets.token_hex(SIZE // 2), marks=pytest.mark.long), "x" * SIZE],
+    ids=["hex", "x"],
+)
 async def test_no_count_or_list_reads_a_document(postgres, document):
     journal, read = journal_dsn(postgres), {}
     async with deployment(journal, document), meter(postgres.port) as (port, sizes):
