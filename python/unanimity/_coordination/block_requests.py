@@ -260,7 +260,7 @@ class Guard:
                 await with_timeout(self._await_requests(requests), limit)
             except asyncio.TimeoutError:
                 ids = [it for it in requests if not it.startswith(TICKET_PREFIX)]
-                processes = (await details_of(self._service, ids)).processes
+                processes = (await details_of(self._service, ids, is_list=False)).processes
                 where = f" in process {', '.join(sorted({*processes.values()}))}"
                 raise LockTimeout(
                     f"an earlier holder of the lock '{self._lock_name}' left {', '.join(ids)} "

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from operator import itemgetter
 from threading import Thread
 from typing import TYPE_CHECKING
 
@@ -41,6 +42,7 @@ _SHOWN_AFTER_SECONDS = 1
 _READ_SECONDS = 2
 # How many coordinations a list of locks reads to find their processes.
 _OWNERS_MAX = 50
+_OUTLINES_MAX = 1_000
 _OF_BLOCK = re.compile(r".*:\d+:[0-9a-f]{16}")
 
 
@@ -130,8 +132,13 @@ class HolderDetails:
     """Which lock managers the list leaves out."""
 
 
-async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> HolderDetails:
-    """Read the processes of requesters, and the lock managers of the other services."""
+async def details_of(
+    service: ServiceInspection, requesters: Iterable[str], *, is_list: bool = True
+) -> HolderDetails:
+    """Read the processes of requesters, and the lock managers of the other services.
+
+    For a list, the latest open coordinations are read first, because their outlines have no values.
+    """
     ids = [it for it in dict.fromkeys(requesters) if not _OF_BLOCK.fullmatch(it)]
     records: list[ServiceRecord] = []
     owners: dict[str, str] = {}
@@ -139,7 +146,11 @@ async def details_of(service: ServiceInspection, requesters: Iterable[str]) -> H
     async def read() -> None:
         rows = await service._call_coordinator(Coordinator.services)
         records.extend(parse(rows))
-        for id in ids[:_OWNERS_MAX]:
+        if ids and is_list and service._database() is not None:
+            chosen = {"open": True, "outline": True, "limit": _OUTLINES_MAX}
+            owner_of = itemgetter("coordination_id", "owner")
+            owners.update(await service._history_rows(chosen, owner_of))
+        for id in [it for it in ids[:_OWNERS_MAX] if it not in owners]:
             row = await service._call_coordinator(Coordinator.describe, id)
             if row is not None and row["completed_at"] is None:
                 owners[id] = row["owner"]
@@ -176,7 +187,7 @@ async def with_blockers_named(service: ServiceCore, message: str, failure: objec
     wait = wait_of(failure)
     ids = [it for it in (wait.blockers if wait else ()) if not _OF_BLOCK.fullmatch(it)]
     if ids:
-        for id, process in (await details_of(service, ids)).processes.items():
+        for id, process in (await details_of(service, ids, is_list=False)).processes.items():
             # The blockers come last, and the resource may have the same name as one of them.
             parts = message.rsplit(f"'{id}'", ids.count(id))
             message = f"'{id}' (process {process})".join(parts)

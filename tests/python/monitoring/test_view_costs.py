@@ -75,7 +75,11 @@ async def deployment(journal, document):
     """Run a service that has large values in every kind of work, finished and open."""
     slow = Ledger("slow")
     slow.gate, stores = asyncio.Event(), {"texts": MemoryStore(), "slow": slow}
-    async with CoordinationService(stores, journal=journal, workflows=[convert, generate]) as it:
+    config = {"timeouts": {"prepare_phase_timeout_seconds": 300}}
+    workflows = [convert, generate]
+    async with CoordinationService(
+        stores, config=config, journal=journal, workflows=workflows
+    ) as it:
         await (await it.start_workflow(convert, document)).result()
         await (await it.start_workflow(generate, SIZE, b"a", "hunter2")).result()
         with pytest.raises(ValueError, match="invalid"):
@@ -94,6 +98,7 @@ async def deployment(journal, document):
             tx.on("texts").put("latest", document)
         try:
             yield it
+            assert not holder.done()
         finally:
             slow.gate.set()
             await holder
