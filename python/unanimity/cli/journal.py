@@ -34,17 +34,12 @@ from .._views.shortened import shortened
 from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
-from .services import CLUSTER as IN_CLUSTER
-from .services import deployment_at, is_in_cluster, reader_in_cluster
+from .services import CLUSTER, call_service, deployment_at, is_in_cluster, reader_in_cluster
 from .signature import signed_reason
 from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._operate.control.deployment import Deployment, Reader
-
-
-# Stands in for the path when the journal is in a cluster.
-CLUSTER = IN_CLUSTER
 
 
 @contextmanager
@@ -295,8 +290,6 @@ def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[st
 
 def _resolve_block(arguments: Namespace) -> int:
     """End a protected block without restoring it, which needs none of its stores."""
-    from .services import call_service
-
     if arguments.dry_run or arguments.outcome != "commit":
         raise InvalidRequest(
             "a protected block can only be resolved as commit, without --dry-run; to restore its "
