@@ -33,8 +33,10 @@ pub(crate) async fn run(this: Weak<Core>, retention_interval: Duration) {
         tokio::time::sleep(SETTLING).await;
         for (name, store, _) in stores {
             while let Some(markers) = store.markers().filter(|_| Core::running(&this).is_some()) {
+                let started = tokio::time::Instant::now();
                 match answer_of(|reply| markers.expire(expiry.clone(), reply)).await {
-                    Ok(true) => {}
+                    // A store with one writer would otherwise make each commit wait for a batch.
+                    Ok(true) => tokio::time::sleep(started.elapsed()).await,
                     Ok(false) => break,
                     Err(error) => {
                         tracing::debug!(store = %name, %error, "cannot delete old markers yet");
