@@ -20,7 +20,7 @@ use crate::engine::locks::locking::LOOKUP_MAX;
 use crate::engine::recovery::followers::Follower;
 
 impl Core {
-    /// Returns a submission that may go on. Any other gets a response, or is submitted again.
+    /// Returns a submission that may proceed. Any other gets a response, or is submitted again.
     pub(super) fn check_fields(&self, submission: Submission) -> Option<Submission> {
         let (request, count) = (&submission.request, submission.request.operations.len());
         let checked = check_new(request, |store| self.ports.store(store).is_some());

@@ -1,7 +1,7 @@
 //! Takes waiting slips out of the way on a bus with partitions, where a slip that is not
 //! acknowledged holds up the slips of other sagas.
 //!
-//! The bus parks such a slip, while its hop goes on. Every process with the store redrives it once
+//! The bus parks such a slip, while its hop runs. Every process with the store redrives it once
 //! the hop is no longer open. Invariant: the slip stays on the bus until the next message is there.
 
 use std::collections::HashMap;
@@ -31,7 +31,7 @@ const QUIET_ROUNDS: u32 = 5;
 const PAUSE_FACTOR: u32 = 10;
 
 impl Core {
-    /// Wraps a slip's reply, so that the slip is set aside if its hop is slow or cannot go on.
+    /// Wraps a slip's reply, so that the slip is set aside if its hop is slow or cannot continue.
     pub(super) fn setting_aside(&self, reply: Reply<Handled>) -> Reply<Handled> {
         if !self.ports.event_bus.as_ref().is_some_and(|bus| bus.has_partitions()) {
             return reply;

@@ -238,7 +238,7 @@ impl Core {
     }
 }
 
-/// Whether a participant has data of its own, which the journal's loss does not affect.
+/// Whether a participant stores data separately, which the journal's loss does not affect.
 pub(super) fn is_store(name: &StoreName, store: &dyn crate::participants::Participant) -> bool {
     store.workflow_worker().is_none() && name.as_str() != crate::model::notes::WORKFLOWS_STORE
 }

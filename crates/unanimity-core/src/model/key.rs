@@ -2,7 +2,7 @@
 //! lock blocks all use these names.
 //!
 //! Invariant: a key has the same text in every process and release, and after a round trip through
-//! the journal. Different keys may share a text, which only makes them wait for each other.
+//! the journal. Different keys may have the same text, which only makes them wait.
 
 use std::borrow::Cow;
 

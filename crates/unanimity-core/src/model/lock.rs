@@ -337,7 +337,7 @@ pub fn blocker_ids(blockers: &str) -> Vec<&str> {
 pub mod lease_end {
     /// The holder's clock has passed the end of the lease.
     pub const EXPIRED: &str = "its lease expired";
-    /// The lock table has ended the lease.
+    /// The lease has expired in the lock table.
     pub const NOT_RENEWED: &str = "its lease expired without being renewed";
     /// The server no longer has the lock.
     pub const GONE: &str = "it was released by another process, or its lease expired";

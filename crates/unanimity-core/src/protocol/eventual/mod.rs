@@ -530,7 +530,7 @@ impl Eventual {
         if steps.is_empty() {
             return Err(self.lifecycle.impossible("Resolved"));
         }
-        // Either word settles the compensation of a choreographed saga, which then goes on.
+        // Either decision settles the compensation of a choreographed saga, which then continues.
         let is_done = decision == Decision::Commit || self.lifecycle.request().root.is_some();
         self.lifecycle.apply(if is_done { Rule::DoneByOperator } else { Rule::GivenUpByOperator });
         let mut effects = Vec::new();
@@ -652,7 +652,7 @@ impl Eventual {
             "later operations on the same key are blocked; "
         };
         let resolving = match self.lifecycle.request().root {
-            Some(_) => "to go on without this compensation",
+            Some(_) => "to continue without this compensation",
             None => "as COMMIT if you applied it manually, or as ABORT to abandon it",
         };
         format!(

@@ -1,6 +1,6 @@
 //! What each coordination type does with the fields of an operation that the manual reserves.
 //!
-//! Invariant: a reserved field takes effect, or the caller is told that it does not. The checks
+//! Invariant: a reserved field takes effect, or causes an error or a warning. The checks
 //! here apply only to new requests, because earlier releases have accepted some that fail them.
 
 pub mod versions;

@@ -2,7 +2,7 @@
 //! with the number of processes.
 //!
 //! A publisher names its event types on [`KINDS`], just before the notification that any release
-//! sends. Of the members that accept them, two kinds poll at once: those whose last polls have
+//! sends. Of the members that accept them, two kinds poll immediately: those whose last polls
 //! found events, and each other one in turn, which spreads the work. The rest share a later poll.
 //! A publisher that is handling the event's stream continues it itself, and names its groups too.
 //! Invariant: a notification that names no types wakes every member that has room.

@@ -1,6 +1,6 @@
 //! The messages between a service that is a client and a node, and the node's side of the exchange.
 //!
-//! A node executes a client's call like one of its own process, so the guarantees are the same.
+//! A node executes a client's call like a local one, so the guarantees are the same.
 //! Invariant: a node of another cluster than the one that the client has met executes nothing.
 
 use std::sync::Arc;
