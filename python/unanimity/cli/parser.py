@@ -665,7 +665,7 @@ def _add_maintenance(verbs: Verbs) -> None:
     reconcile = _add_journal_command(
         verbs, "reconcile", "list the commits that the journal has lost in a failover or a restore"
     )
-    _add_flag(reconcile, "--apply", "acknowledge the loss, so that it is no longer reported")
+    _add_flag(reconcile, "--apply", "acknowledge the loss, or a restore that has lost nothing")
     prepared = "is listed as prepared"
     for decision, which in (("commit", f"{prepared}, or has parked a run"), ("abort", prepared)):
         reconcile.add_argument(
