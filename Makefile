@@ -243,7 +243,7 @@ fix: python $(VENV)/dev-ready
 	$(BIN)/ruff check --fix $(PYTHON_SOURCES)
 	$(BIN)/ruff format $(PYTHON_SOURCES)
 
-# make released         installs the last two releases and today's older one, or ALL=1; each takes minutes the first time
+# make released         installs the last three releases and today's older one, or ALL=1; each takes minutes the first time
 # Their wheels are built from the history, and cached outside of this folder for other clones.
 RELEASES = $(or $(shell ROTATION=$(ROTATION) UNANIMITY_TEST_ALL=$(ALL) $(PYTHON) tests/python/support/released.py),\
 	$(error cannot list the releases))

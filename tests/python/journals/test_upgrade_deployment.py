@@ -1,4 +1,4 @@
-"""Bank transfers on PostgreSQL, three ZooKeeper servers and Raft, with one process of 0.3.0.
+"""Bank transfers on PostgreSQL, three ZooKeeper servers and Raft, with one older process.
 
 Services, the leader and servers are killed, frozen and cut off.
 """
@@ -21,7 +21,7 @@ from faulty.fault_proxy import FaultProxy
 from faulty.torture_wire import Wire
 from oracles import bank_transfers
 from oracles.bank_transfers import BANKS, Bank
-from released import VERSION_0_3, released_python
+from released import LAST, released_python
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from servers.zookeeper_ensemble import ZooKeeperEnsemble
@@ -68,7 +68,7 @@ class Deployment(ExitStack):
             self.callback(self.stop, node)
 
     def start(self, node):
-        python = released_python(VERSION_0_3) if node == "a" else sys.executable
+        python = released_python(LAST) if node == "a" else sys.executable
         name = self.names[node] = f"{self.seed}-{next(self.lives)}"
         words = [bank_transfers.__file__, name, self.folder, json.dumps(self.settings[node])]
         with (self.folder / "acked").open("a") as out, (self.folder / "log").open("a") as log:

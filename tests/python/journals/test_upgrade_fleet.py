@@ -23,7 +23,7 @@ import psycopg
 import pytest
 
 from oracles.fleet_effects import RESULT, delivered, pages, unread, violations
-from released import LAST, VERSION_0_2, WITH_RERUNS, needs, released_python
+from released import LAST, VERSION_0_2, VERSION_0_3, WITH_RERUNS, needs, released_python
 from servers.postgres_cluster import PostgresCluster, find_postgres
 from servers.zookeeper_server import ZooKeeperServer
 from suite import SUPPORT, python_path, rotated, seed
@@ -47,7 +47,7 @@ class Fleet:
         self, shop: Shop, cleanup: contextlib.ExitStack, release: str, layout: str
     ) -> None:
         self.shop, self.cleanup, self.release = shop, cleanup, release
-        self.old, self.has_joins = released_python(release), release == LAST
+        self.old, self.has_joins = released_python(release), release in (VERSION_0_3, LAST)
         self.load = (*LOAD, "message") if self.has_joins else LOAD
         self.is_cluster, self.has_nodes = layout == "cluster", layout in ("cluster", "original")
         self.nodes = three_nodes(shop.folder)
@@ -330,7 +330,7 @@ def upgrade(fleet: Fleet) -> None:
     talk(fleet, "z")
     end_chat(fleet, "chat-6")
     stored = stored_bytes(fleet.shop)
-    assert PLACEHOLDER not in stored, "an old process is alive"
+    assert fleet.release == LAST or PLACEHOLDER not in stored, "an old process is alive"
     assert fleet.release != VERSION_0_2 or PACKED not in stored, "an old process is alive"
     fleet.replace("x", NEW)
 
@@ -491,7 +491,7 @@ def restore(fleet: Fleet) -> None:
     ("release", "layout"),
     [
         *((LAST, it) for it in (*JOURNALS, "original")),
-        *((VERSION_0_2, it) for it in rotated(JOURNALS, every=len(JOURNALS))),
+        *itertools.product((VERSION_0_2, VERSION_0_3), rotated(JOURNALS, every=len(JOURNALS))),
     ],
 )
 def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_work(
