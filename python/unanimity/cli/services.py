@@ -116,8 +116,9 @@ def call_service(
     from .lock_advice import advising_on_locks
 
     if config is None:
-        # This service does not know the application's retention period, so it runs no round.
-        config = {"retention": {"retention_interval_seconds": 365 * 86_400}}
+        # This service does not know the application's retention period. The long interval keeps it
+        # from telling the others that everything must be kept.
+        config = {"retention": {"finished_days": None, "retention_interval_seconds": 365 * 86_400}}
 
     async def run() -> _Answer:
         async with (

@@ -134,10 +134,10 @@ async def test_erase_cleans_the_journal_while_the_cluster_has_no_majority(config
 
 
 def test_a_command_without_a_configuration_applies_no_retention(config) -> None:
-    async def interval(service):
-        return service.config.retention.retention_interval_seconds
+    async def days(service):
+        return service.config.retention.finished_days
 
-    assert call_service(config["journal"], {}, None, interval) == 365 * 86_400
+    assert call_service(config["journal"], {}, None, days) is None
 
 
 async def _is_idle(service) -> bool:

@@ -83,9 +83,11 @@ impl Schedule {
         pause.min(self.interval.saturating_sub(self.own))
     }
 
-    /// The text to write under [`LONGER_KEY`] before the next [`Self::advance`], if any.
+    /// The text to write under [`LONGER_KEY`] before the next [`Self::advance`], if any. It is
+    /// renewed once per interval, so a service that could not keep it in force writes none.
     pub fn announcement(&self, now: Timestamp) -> Option<String> {
-        (self.age > DEFAULT_AGE && self.own.is_zero()).then(|| now.0.to_string())
+        let is_due = self.age > DEFAULT_AGE && self.interval < DEFAULT_AGE && self.own.is_zero();
+        is_due.then(|| now.0.to_string())
     }
 
     /// Whether `note` would start a round that [`forbids_notes`] can prevent.

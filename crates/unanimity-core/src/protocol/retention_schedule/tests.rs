@@ -82,6 +82,7 @@ fn only_the_default_yields_to_a_longer_retention_and_only_while_that_is_in_use()
     });
     let announces = (false, Some("3600000000".to_owned()));
     assert_eq!(roles, [(false, None), (true, None), announces.clone(), announces]);
+    assert_eq!(Schedule::new("1", [], None, DEFAULT_AGE).announcement(now), None);
     let forbids = |at| forbids_notes(at, Some("3600000000"));
     assert_eq!([now, now + DEFAULT_AGE].map(forbids), [true, false]);
     assert!(!forbids_notes(now, None));
