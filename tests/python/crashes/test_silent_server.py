@@ -34,6 +34,7 @@ class Network:
 
     def __init__(self, port):
         self.target, self.sockets, self.dropping = port, [], []
+        self.is_stalled = False
 
     async def __aenter__(self):
         self.server = await asyncio.start_server(self.serve, "127.0.0.1", 0)
@@ -54,7 +55,7 @@ class Network:
             with suppress(OSError), closing(target):
                 while True:
                     data = await source.read(1 << 16)
-                    while near in self.dropping:
+                    while self.is_stalled or near in self.dropping:
                         await asyncio.sleep(0.05)
                     if not data:
                         return
@@ -125,6 +126,36 @@ async def test_a_request_waits_for_a_server_that_is_only_slow(postgres, ledgers)
             sent = asyncio.ensure_future(service.coordinate_transaction(request("slow")))
             done, _ = await asyncio.wait([sent], timeout=SECONDS_MAX)
         assert not done and (await sent).success
+
+
+async def test_a_request_waits_for_a_server_that_accepts_connections_but_has_stalled(
+    postgres, ledgers
+):
+    async with (
+        Network(postgres.port) as network,
+        CoordinationService(ledgers, journal=network.address(journal_dsn(postgres))) as service,
+    ):
+        assert (await service.coordinate_transaction(request("before"))).success
+        network.is_stalled = True
+        sent = asyncio.ensure_future(service.coordinate_transaction(request("slow")))
+        done, _ = await asyncio.wait([sent], timeout=12)
+        network.is_stalled = False
+        assert not done and (await sent).success
+
+
+async def test_a_request_waits_for_a_failover_to_the_second_host(postgres, ledgers):
+    async with Network(postgres.port) as first, Network(postgres.port) as second:
+        hosts = (f"127.0.0.1:{it.server.sockets[0].getsockname()[1]}" for it in (first, second))
+        dsn = journal_dsn(postgres).replace(f"127.0.0.1:{postgres.port}", ",".join(hosts))
+        async with CoordinationService(ledgers, journal=dsn) as service:
+            assert (await service.coordinate_transaction(request("before"))).success
+            first.drop(new_connections=True)
+            second.is_stalled = True
+            work = request("during", timeout_seconds=120)
+            sent = asyncio.ensure_future(service.coordinate_transaction(work))
+            done, _ = await asyncio.wait([sent], timeout=12)
+            second.is_stalled = False
+            assert not done and (await sent).success
 
 
 async def test_a_read_whose_server_has_moved_releases_its_key(postgres, make_service):

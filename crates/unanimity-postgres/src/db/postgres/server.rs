@@ -4,9 +4,12 @@
 //! them. Invariant: no message built here contains the password.
 
 use std::fmt::Write as _;
+use std::future::ready;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -237,6 +240,26 @@ impl Server {
         }
         let (client, driver, _) = self.connect_with(&options).await?;
         Ok((client, driver))
+    }
+
+    /// Whether any machine at the address accepts or refuses a connection, even if its server
+    /// has stalled.
+    pub async fn is_reachable(&self) -> bool {
+        let of_endpoint = async |endpoint: Endpoint| {
+            let error = endpoint.connect(&self.address.tcp).await.err();
+            error.is_none_or(|it| it.kind() == ErrorKind::ConnectionRefused)
+        };
+        let of_host = async |host: Host| {
+            let endpoints = Endpoint::all_of(&host).await.unwrap_or_default();
+            endpoints
+                .into_iter()
+                .map(&of_endpoint)
+                .collect::<FuturesUnordered<_>>()
+                .any(ready)
+                .await
+        };
+        let hosts = self.address.hosts.iter().cloned();
+        hosts.map(&of_host).collect::<FuturesUnordered<_>>().any(ready).await
     }
 
     /// Tries each host in turn, and each of its IP addresses.

@@ -1,25 +1,29 @@
 //! Detects a server that has vanished without closing its connections.
 //!
 //! Otherwise a request would wait for the timeouts of a statement, a connection and a lookup in
-//! turn. Invariants: a server is silent only if it confirms no heartbeat or commit, and does not
-//! respond to a new connection either, so a slow or overloaded one is not. Only the time during
-//! which this process was running counts. A silence looks like broken connections, so it needs no
-//! separate recovery.
+//! turn. Invariants: a server is silent only if it confirms no heartbeat or commit, and no
+//! machine at its address responds to a TCP handshake either. So a stalled server is not silent,
+//! and a failover is not cut short. Only the time during which this process was running counts. A
+//! silence looks like broken connections, so it needs no separate recovery.
 
-use std::cell::RefCell;
+use std::future::{pending, ready};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::db::postgres::{ServerError, close_links_to, is_full};
+use crate::db::postgres::{Server, close_links_to};
 use crate::journal::postgres::error::{Result, StorageError};
 use crate::journal::postgres::shared::Inner;
 
 /// The number of heartbeat intervals without a response after which a new connection is tried.
 const DOUBT_AFTER: u32 = 2;
-/// The most that a suspension of this process adds to a silence, and the delay between attempts.
+/// The most that a suspension of this process adds to a silence.
 const STEP: Duration = Duration::from_millis(500);
+/// How often a handshake is begun, and how long each may take.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_MAX: Duration = Duration::from_secs(10);
 
 /// Whether the server is silent.
 #[derive(Default)]
@@ -65,38 +69,41 @@ pub(crate) async fn run(inner: &Inner) {
     }
 }
 
-/// Returns once the server responds to a new connection, and declares a silence if that is late.
+/// Returns once the server's machine responds, and declares a silence if that is late.
 async fn investigate(inner: &Inner) {
     let options = &inner.options;
     let doubt = options.heartbeat * DOUBT_AFTER;
     sleep(doubt).await;
-    let failure = RefCell::new(None);
-    let connect = async {
-        while let Some(error) = inner.server.connect().await.err().filter(|it| !is_response(it)) {
-            failure.replace(Some(error.message));
-            sleep(STEP).await;
-        }
-    };
     let declare = async {
         let (mut silence, limit) = (doubt, options.patience.max(options.heartbeat_timeout));
         while silence < limit.max(doubt * 2) {
             sleep(STEP).await;
             silence += STEP;
         }
-        let cause = failure.take().map_or_else(String::new, |it| format!(" ({it})"));
-        let message = format!("the server has not responded for {} s{cause}", silence.as_secs());
+        let message = format!("the server has not responded for {} s", silence.as_secs());
         inner.silence.error.send_replace(Some(StorageError::Unavailable(message)));
         close_links_to(&inner.server);
-        std::future::pending::<()>().await;
+        pending::<()>().await;
     };
     tokio::select! {
         biased;
-        () = Box::pin(connect) => {}
+        () = Box::pin(reach(&inner.server)) => {}
         () = declare => {}
     }
 }
 
-/// Whether the server itself has rejected a connection.
-fn is_response(error: &ServerError) -> bool {
-    !error.code.is_empty() || error.is_refusal || is_full(&error.message)
+/// Returns once a machine responds. The attempts overlap, because the name may move to another one.
+async fn reach(server: &Server) {
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(timeout(PROBE_MAX, server.is_reachable()));
+        let response = async {
+            if !attempts.by_ref().any(|it| ready(it == Ok(true))).await {
+                pending::<()>().await;
+            }
+        };
+        if timeout(PROBE_INTERVAL, response).await.is_ok() {
+            return;
+        }
+    }
 }
