@@ -58,8 +58,14 @@ pub(in super::super) async fn set_up(store: &Store, conn: &mut Conn) -> Result<(
             continue;
         }
         let is_blocked = matches!(code(&failure.error), Some(LOCK_TIMEOUT | DEADLOCK));
-        columns.were_blocked.store(is_blocked, Ordering::Relaxed);
-        if !is_blocked {
+        let was_blocked = columns.were_blocked.swap(is_blocked, Ordering::Relaxed);
+        if is_blocked && !was_blocked {
+            tracing::warn!(
+                store = store.label(),
+                "an open transaction prevents the store from adding a column, so it keeps no commit \
+                 markers yet; it tries again every minute"
+            );
+        } else if !is_blocked {
             tracing::warn!(
                 store = store.label(),
                 error = describe(&failure.error),
@@ -195,8 +201,12 @@ impl MarkerDialect<Self> for MySql {
             };
             deletes.push_str(&delete_marker(&key, at));
             if CoordinationId::new(&id).is_ok_and(|id| scope.names.xid(&id).is_hashed) {
-                // Writing to a String cannot fail.
-                let _ = write!(deletes, "DELETE FROM unanimity_xids WHERE xid = {key};");
+                // If the marker has gone since the query, a new attempt may be using the id.
+                let _ = write!(
+                    deletes,
+                    "SET @unanimity_count = ROW_COUNT();\
+                     DELETE FROM unanimity_xids WHERE xid = {key} AND @unanimity_count > 0;"
+                );
             }
         }
         if !deletes.is_empty() {
