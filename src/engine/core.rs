@@ -450,7 +450,7 @@ impl AnswerSink for JournalListener {
 
     fn reconnected(&self) {
         if let Some(core) = self.0.upgrade() {
-            core.post_work(|state, _| state.orphans.forget_all());
+            core.post_work(|state, core| state.orphans.forget_all(core.clock.now()));
             core.survey(());
         }
     }

@@ -40,14 +40,22 @@ use crate::engine::table::Table;
 /// Kept by every step of a sweep that a caller waits for.
 type Awaited = Option<Arc<PendingSweep>>;
 
-/// When each unknown prepared transaction was first seen, keyed by store index and id.
+/// How long a process of a journal in PostgreSQL counts as alive without a heartbeat.
+const LEASE: Duration = Duration::from_secs(10);
+
 #[derive(Default)]
-pub(crate) struct Orphans(HashMap<(usize, CoordinationId), Timestamp>);
+pub(crate) struct Orphans {
+    /// When each unknown prepared transaction was first seen, keyed by store index and id.
+    first_seen: HashMap<(usize, CoordinationId), Timestamp>,
+    /// No safety interval ends before this time, however short it is.
+    protected_until: Option<Timestamp>,
+}
 
 impl Orphans {
     /// Restarts the safety intervals, so that other processes can record lost commits again.
-    pub(crate) fn forget_all(&mut self) {
-        self.0.clear();
+    pub(crate) fn forget_all(&mut self, now: Timestamp) {
+        self.first_seen.clear();
+        self.protected_until = Some(now + LEASE);
     }
 
     /// Looks for orphans among a store's prepared transactions.
@@ -61,14 +69,15 @@ impl Orphans {
     ) {
         core.release_held(&core.ports.stores[store].0, &ids);
         let listed: HashSet<&CoordinationId> = ids.iter().collect();
-        self.0.retain(|(at, id), _| *at != store || listed.contains(id));
+        self.first_seen.retain(|(at, id), _| *at != store || listed.contains(id));
         for id in ids {
             if table.slot_of(&id).is_some() {
                 continue;
             }
             let now = core.clock.now();
-            let first_seen = *self.0.entry((store, id.clone())).or_insert(now);
-            let has_waited = now.since(first_seen) >= core.ports.options.orphan_interval;
+            let first_seen = *self.first_seen.entry((store, id.clone())).or_insert(now);
+            let has_waited = now.since(first_seen) >= core.ports.options.orphan_interval
+                && self.protected_until.is_none_or(|until| now >= until);
             // If the store also lists other journals' transactions, assume that an unknown one
             // belongs to another journal.
             let is_ours = core.ports.stores[store].2;
@@ -131,7 +140,7 @@ impl Core {
                 match core.judge_orphan(&same_id, &core.ports.stores[store].0, finished).await {
                     Some(Orphan::Uncommitted) => core.post_work(move |state, core| {
                         // The process may have reconnected since.
-                        if state.orphans.0.contains_key(&(store, same_id.clone())) {
+                        if state.orphans.first_seen.contains_key(&(store, same_id.clone())) {
                             core.settle_orphan(store, same_id, found, waits, awaited);
                         }
                     }),
@@ -175,7 +184,7 @@ impl Core {
                 );
                 // Warn again after another interval.
                 return self.post_work(move |state, _| {
-                    state.orphans.0.remove(&(store, id));
+                    state.orphans.first_seen.remove(&(store, id));
                 });
             }
             None if has_waited && !self.ports.stores[store].2 => {
@@ -187,7 +196,7 @@ impl Core {
                 );
                 // Warn again after another interval.
                 return self.post_work(move |state, _| {
-                    state.orphans.0.remove(&(store, id));
+                    state.orphans.first_seen.remove(&(store, id));
                 });
             }
             // The coordination has finished, but the transaction is still prepared. Either the

@@ -26,7 +26,7 @@ impl EngineState {
         let ids: Vec<_> = self.table.recorded_entries().map(|it| it.id().clone()).collect();
         self.adopted_conflicts.clear();
         self.key_order.reads.is_stale = true;
-        self.orphans.forget_all();
+        self.orphans.forget_all(core.clock.now());
         for id in ids {
             if let Some(key) = self.table.recorded(&id) {
                 self.stop_driving(core, key);

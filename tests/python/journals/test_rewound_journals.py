@@ -1,10 +1,12 @@
 """A journal that has gone back in time repeats nothing, tears nothing, and says so."""
 
 import asyncio
+import itertools
 import json
 import os
 import shutil
 import sqlite3
+import time
 from contextlib import closing
 
 import psycopg
@@ -14,6 +16,7 @@ from ledger import Ledger
 from operating.cli_journals import run
 from servers.postgres_cluster import PostgresCluster
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
     FileStore,
     SqliteStore,
@@ -395,6 +398,7 @@ async def test_mysql_tables_of_an_earlier_release_keep_markers(site, shop, obsta
         if obstacle == "transaction":
             shop.sql(f"XA ROLLBACK '{user}'")
         assert ("grant ALTER" in caplog.text) == (obstacle == "privilege")
+        assert caplog.text.count("no commit markers yet") == (obstacle == "transaction")
         if obstacle == "privilege":
             await shop.pay(service, "second")
             return await until(lambda: "first" not in shop.markers())
@@ -546,3 +550,28 @@ async def test_a_service_that_survives_a_failover_continues_from_the_journal(sit
             found = await site.command("reconcile", code=int(lags))
             assert [it["coordination_id"] for it in found["commits"]] == ["finished"] * lags
             assert await shop.count(service) == 3
+
+
+@pytest.mark.long
+async def test_no_orphan_is_rolled_back_within_a_lease_after_a_reconnect():
+    late, recovery = (
+        Late("late"),
+        {"orphan_interval_seconds": 0.1, "recovery_interval_seconds": 0.1},
+    )
+    with PostgresCluster() as server:
+        options = {"journal": server.dsn(), "config": {"recovery": recovery}}
+        async with CoordinationService({"late": late}, **options) as service:
+            await asyncio.to_thread(server.kill)
+            began = time.monotonic()
+            await asyncio.to_thread(server.start)
+            operations = [{"store": "late", "type": "put", "key": "key", "value": 1}]
+            ids = (f"probe-{number}" for number in itertools.count())
+
+            async def commits():
+                work = CoordinationRequest(next(ids), "two_phase_commit", ["late"], operations)
+                return (await service.coordinate_transaction(work)).success
+
+            await until(commits)
+            late.staged["decided-elsewhere"] = {}
+            await until(lambda: "decided-elsewhere" not in late.staged)
+            assert time.monotonic() - began >= 10
