@@ -197,12 +197,11 @@ impl EngineState {
 
     pub(crate) fn effects(&mut self, core: &Core, key: SlotKey, effects: Vec<Effect>) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let answers = effects.iter().any(|effect| matches!(effect, Effect::Answer(_)));
-        if answers && entry.pending_record.is_some() && entry.machine.run().is_none() {
-            // The response is due while an earlier record is still being written. An abort is
-            // written soon after it is decided, so the caller normally receives the decision once
-            // it is certain. An in-doubt outcome is reported only a short time after the caller's
-            // timeout.
+        let answers = effects.iter().any(|it| matches!(it, Effect::Answer(_) | Effect::Finish(_)));
+        if answers && entry.in_doubt_at.is_none() && entry.machine.run().is_none() {
+            // The machine no longer watches the caller's timeout, but its response may have to wait
+            // for a record: an earlier one, or one among these effects. A record is normally
+            // written soon, so an in-doubt outcome is reported only a short time after the timeout.
             let deadline = entry.machine.began_at() + entry.machine.request().timeout;
             let deadline = deadline.max(core.clock.now());
             entry.in_doubt_at = Some(deadline + core.ports.options.confirm_wait);
@@ -456,6 +455,7 @@ impl EngineState {
         match answer {
             Answer::Decided(existing) if record.decision != Some(existing) => {
                 entry.pending_effects.clear();
+                entry.in_doubt_at = None;
                 self.step(core, key, Input::Overruled(existing));
             }
             Answer::Recorded if record.is_handover => self.handed_over(core, key),

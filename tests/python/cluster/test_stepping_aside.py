@@ -58,6 +58,9 @@ class Store:
         await self.call("execute", request.transaction_id)
         return OperationResult(self.store_name, "SUCCESS")
 
+    async def apply_event(self, event):
+        await self.call("apply", event.stream_id)
+
     async def compensate_operation(self, request):
         await self.call("compensate", request.transaction_id)
         return OperationResult(self.store_name, "SUCCESS")
@@ -330,6 +333,27 @@ async def test_the_only_service_resumes_its_work_when_the_journal_returns(world)
         assert (world.count("ada"), world.count("bob")) == (4, 2)
         for key in ("ada", "bob"):
             await world.commit("c", key)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("consistency", ["strong", "eventual"])
+@pytest.mark.parametrize("kind", list(CoordinationType))
+async def test_a_caller_does_not_wait_for_the_journal_beyond_its_timeout(world, kind, consistency):
+    async with world:
+        (c,) = await world.start("c")
+        world.gates["ada"] = asyncio.Event()
+        subject = "stream" if kind is CoordinationType.EVENT_SOURCING else "key"
+        operations = [{"store": "left", "type": "add", subject: "ada"}]
+        fields = {"coordination_type": kind, "consistency_level": consistency}
+        work = request("ada", "left", operations=operations, timeout_seconds=5, **fields)
+        sent = asyncio.ensure_future(c.coordinate_transaction(work))
+        await until(lambda: world.count("ada"), "the first call")
+        world.cut.add(("c", "journal"))
+        world.open_gates()
+        result = await asyncio.wait_for(sent, 30)
+        assert result.success or result.outcome.name == "UNKNOWN"
+        world.cut.clear()
+        assert (await c.wait_for("ada")).success
 
 
 @pytest.mark.long
