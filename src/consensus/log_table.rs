@@ -70,6 +70,10 @@ impl Consensus for Logged {
         self.consensus.is_built_in()
     }
 
+    fn note_lost_journal(&self, process: &str) {
+        self.consensus.note_lost_journal(process);
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,

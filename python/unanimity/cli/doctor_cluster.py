@@ -18,7 +18,7 @@ from .._config.node import data_dir_of
 from .._coordination.builders import is_shared, lock_manager_of
 from .._exceptions import ConfigError, UnanimityError
 from .._observe.health import name_of
-from .._operate.control.health import probe_manager
+from .._operate.control.health import probe_manager, services_without_journal
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
 from .raft import configured_status, default_arguments
@@ -40,6 +40,8 @@ def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
         yield bad("quorum", str(error), "start the nodes; see docs/operate/operations.md")
         return
     yield from quorum_findings(status)
+    for problem in services_without_journal(status):
+        yield bad("journal", problem.error, "run doctor on its machine to see the cause")
 
 
 def quorum_findings(status: dict[str, Any]) -> Iterator[Finding]:

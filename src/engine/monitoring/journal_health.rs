@@ -35,7 +35,7 @@ impl JournalHealth {
     }
 
     /// The reason why the journal is not writable, if one is known.
-    fn error(&self, now: Timestamp) -> Option<String> {
+    pub(crate) fn error(&self, now: Timestamp) -> Option<String> {
         let status = lock(&self.0);
         let hangs = status.testing_since.map(|since| now.since(since));
         let hangs = hangs.filter(|time| *time > PROBE_TIMEOUT).map(|time| {

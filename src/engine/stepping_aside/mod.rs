@@ -95,6 +95,10 @@ impl Core {
         if self.is_relieved_of(&own) { own } else { Vec::new() }
     }
 
+    fn process_name(&self) -> &str {
+        self.ports.options.service.as_ref().map_or("?", |it| it.name.as_str())
+    }
+
     fn probe(&self, dependency: Dependency) {
         let id = CoordinationId::new(PROBED).expect("the id is valid");
         match (dependency, &self.ports.consensus, &self.ports.locks) {
@@ -131,7 +135,7 @@ impl Core {
         let stores = &entry.machine.request().stores;
         let keys = planned.filter(|key| stores.iter().all(|it| it.as_str() != *key));
         let keys = keys.take(KEYS_MAX).collect::<Vec<_>>().join(", ");
-        let process = self.ports.options.service.as_ref().map_or("?", |it| it.name.as_str());
+        let process = self.process_name();
         let blocked = if keys.is_empty() { keys } else { format!(", and keeps {keys} locked") };
         let label = dependency.label();
         let cause = format!("its service in process {process} cannot reach {label}{blocked}");
@@ -186,11 +190,18 @@ impl EngineState {
             let blocked = self.table.recorded_entries().filter(|it| is_waiting_for(it, dependency));
             blocked.take(LISTED_MAX).for_each(|entry| core.note_blocked(entry, dependency));
         }
+        let is_journal_reported = machine.reported().any(|it| it == Dependency::Journal);
+        // An idle service does not probe its journal, but its heartbeats fail.
+        if let Some(consensus) = &core.ports.consensus
+            && (is_journal_reported || core.journal_health.error(now).is_some())
+        {
+            consensus.note_lost_journal(core.process_name());
+        }
         if machine.lacks(Dependency::Journal) {
             return self.orphan_locks(core);
         }
         self.confirm_paused(core);
-        if machine.reported().all(|it| it != Dependency::Journal) {
+        if !is_journal_reported {
             machine.missing().for_each(|dependency| self.hand_over_blocked(core, dependency));
         }
     }
@@ -348,7 +359,7 @@ impl Coordinator {
     /// whether a load balancer should send requests elsewhere.
     pub fn unreachable(&self) -> Vec<(&'static str, String, bool)> {
         let (core, machine) = (&self.core, self.core.reachability.get());
-        let process = core.ports.options.service.as_ref().map_or("?", |it| it.name.as_str());
+        let process = core.process_name();
         let describe = |it: Dependency| {
             let effect = if machine.lacks(it) { ", and has stepped aside" } else { "" };
             let text = format!("the service in process {process} cannot reach {}", it.label());

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
+from asyncio.subprocess import PIPE
 from collections import Counter
 from contextlib import AsyncExitStack, closing, suppress
 
@@ -99,10 +101,10 @@ class World(AsyncExitStack):
 
     async def start(self, names, has_cluster=False, settings=(), **options):
         dsn, nodes = self.postgres.dsn(self.postgres.create_database()), {}
-        ports = dict(zip(names, free_ports(len(names)), strict=True))
+        self.ports = ports = dict(zip(names, free_ports(len(names)), strict=True))
         for own in names if has_cluster else ():
             far = {
-                it: await self.link(port, (own, "consensus"), (it, "consensus"))
+                it: await self.link(port, (own, "consensus"), (it, "consensus"), (it, "port"))
                 for it, port in ports.items()
             }
             members = [f"{it}=127.0.0.1:{(ports if it == own else far)[it]}" for it in names]
@@ -238,6 +240,36 @@ async def test_another_machine_names_the_service_its_dependency_and_its_keys(wor
         world.cut.clear()
         world.open_gates()
         await sent
+
+
+@pytest.mark.long
+async def test_doctor_on_another_machine_names_a_service_without_the_journal(world):
+    async with world:
+        await world.start("abc", has_cluster=True)
+        file = world.folder / "elsewhere.yaml"
+        config = json.loads((world.folder / "a.yaml").read_text())
+        nodes = [f"{name}=127.0.0.1:{port}" for name, port in world.ports.items()]
+        config["coordination_service"]["consensus"] = {"cluster_nodes": nodes}
+        file.write_text(json.dumps(config))
+
+        async def doctor():
+            command = ("-m", "unanimity", "doctor", "--config", file)
+            process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=PIPE)
+            words = (await process.communicate())[0].decode().split()
+            return process.returncode, " ".join(words)
+
+        async def is_named():
+            code, text = await doctor()
+            return code == 1 and f"{this_process()} cannot use the journal" in text
+
+        async def passes():
+            return (await doctor())[0] == 0
+
+        assert await passes()
+        world.cut.add(("c", "journal"))
+        await until(is_named, "the report", SECONDS)
+        world.cut.clear()
+        await until(passes, "the end of the report", SECONDS)
 
 
 @pytest.mark.long

@@ -69,6 +69,10 @@ pub trait Consensus: Send + Sync {
         false
     }
 
+    /// Notes that the service in this process cannot use its journal, which it cannot record
+    /// there. The service repeats this every second for as long as that is the case.
+    fn note_lost_journal(&self, _process: &str) {}
+
     /// Reads the decision of a coordination.
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>);
 

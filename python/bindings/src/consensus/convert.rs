@@ -218,6 +218,7 @@ pub(super) fn status(
     dict.set_item("members", members(py, &status.members)?)?;
     dict.set_item("trouble", &status.trouble)?;
     dict.set_item("listens", &status.listens)?;
+    dict.set_item("without_journal", &status.without_journal)?;
     if let Some(counts) = counts {
         dict.set_item("connections", counts.connections)?;
         dict.set_item("refused", counts.refused)?;

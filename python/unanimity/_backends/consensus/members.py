@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ... import _engine
 from ..._exceptions import ConsensusError
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from .client import RaftClient
 
 Answers: TypeAlias = "dict[str, ClusterStatus | ConsensusError]"
+# What only a node itself knows.
+_OWN_FIELDS = ("listens", "without_journal")
 
 
 async def status_of_all(
@@ -79,9 +81,11 @@ def _merge(responses: Answers, own: str | None) -> ClusterStatus:
         else next((status for status in statuses if status.is_well), statuses[0])
     )
     problems = {node: _problem(node, response) for node, response in responses.items()}
-    listens = {node: it["listens"] for node, it in responses.items() if isinstance(it, dict)}
+    reports: dict[str, dict[str, Any]]
+    reports = {node: it for node, it in responses.items() if isinstance(it, dict)}
     members = [
-        {**it, "problem": problems.get(it["id"]), "listens": listens.get(it["id"])}
+        {**it, "problem": problems.get(it["id"])}
+        | {field: reports.get(it["id"], {}).get(field) for field in _OWN_FIELDS}
         for it in chosen["members"]
     ]
     trouble = chosen["trouble"]

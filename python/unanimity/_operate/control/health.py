@@ -1,14 +1,15 @@
 """The health of a deployment, as `doctor`, the console and `Inspector` see it.
 
 The services on this machine report their own. If none does, the servers that the configuration
-names are probed from here. Services elsewhere note in the journal what they cannot reach.
+names are probed from here. Services elsewhere note in the journal what they cannot reach, or
+in their node's status if it is the journal.
 Invariant: nothing is written to a server.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -57,6 +58,16 @@ def cut_off_services(reader: Reader) -> list[tuple[ServiceRecord, Problem]]:
     ]
 
 
+def services_without_journal(status: Mapping[str, Any]) -> list[Problem]:
+    """List the services that cannot use the journal, from the merged status of a cluster."""
+    processes = (it.get("without_journal") for it in status["members"])
+    return [
+        Problem("journal", "the journal", f"the service in process {it} cannot use the journal")
+        for it in processes
+        if it is not None
+    ]
+
+
 async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
     probes: list[Awaitable[list[Problem]]] = []
     database, locks, bus = config.database.connection_string, config.lock_manager, config.event_bus
@@ -93,13 +104,14 @@ async def probe_manager(name: str, manager: Any) -> list[Problem]:
 
 async def _probe_nodes(config: CoordinationConfig) -> list[Problem]:
     try:
-        return problems_of_members(await status_of_cluster(config))
+        status = await status_of_cluster(config)
     except ConfigError:
         # The caller may lack the cluster's secret.
         return []
     except ConsensusError as error:
         is_running = error.code == "consensus.refused"
         return [] if is_running else [Problem("majority", "the cluster", str(error))]
+    return problems_of_members(status) + services_without_journal(status)
 
 
 async def fetch(dsn: str, statement: str = "SELECT 1", *parameters: str) -> list[dict[str, Any]]:

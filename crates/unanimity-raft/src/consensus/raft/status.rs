@@ -12,8 +12,10 @@ use super::error::RaftError;
 use super::node::{Inner, RaftNode, State};
 use super::transport::PeerAddress;
 use super::types::{Member, Metrics, Number};
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::protocol::replica::StandingDecision;
+use crate::protocol::stepping_aside::TICK;
 
 /// A node's status. A client gets defaults for the fields that are not sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -47,6 +49,9 @@ pub struct RaftStatus {
     /// The address on which the node listens. Not sent by older releases.
     #[serde(default)]
     pub listens: Option<String>,
+    /// The node's process, if a service in it cannot use its journal. Not sent by older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without_journal: Option<String>,
     /// The number of frames that the transport dropped.
     #[serde(skip)]
     pub frames_dropped: u64,
@@ -136,8 +141,15 @@ pub(super) fn status_now(inner: &Inner) -> RaftStatus {
         decisions: inner.applied.recent(),
         trouble: state.error().map(|error| error.to_string()),
         listens: inner.peers.transport.listens(),
+        without_journal: without_journal(inner),
         frames_dropped: inner.peers.transport.frames_dropped(),
     }
+}
+
+/// A service's report expires unless it is repeated, because the service may have closed.
+fn without_journal(inner: &Inner) -> Option<String> {
+    let (process, at) = lock(&inner.journal_lost).clone()?;
+    (at.elapsed() < 3 * TICK).then_some(process)
 }
 
 fn state_name(metrics: &Metrics, state: &State) -> &'static str {

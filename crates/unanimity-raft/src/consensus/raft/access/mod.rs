@@ -423,6 +423,12 @@ impl Consensus for ClusterAccess {
         true
     }
 
+    fn note_lost_journal(&self, process: &str) {
+        if let Some(RunningNode { node, .. }) = self.local() {
+            node.note_lost_journal(process);
+        }
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,

@@ -311,6 +311,7 @@ impl Remote {
             leader: seen.leader.filter(|_| trouble.is_none()),
             voted_for: None,
             listens: None,
+            without_journal: None,
             decisions,
             trouble,
             ..seen

@@ -29,6 +29,7 @@ use openraft::ServerState;
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 pub(super) use self::first_contacts::FirstContacts;
 use self::leader::SubmittedProposal;
@@ -131,6 +132,8 @@ pub(super) struct Inner {
     pub(super) backup: Mutex<Option<BackupStream>>,
     /// The move step that a client is sending.
     pub(super) step: Mutex<Option<PartialStep>>,
+    /// This process's name, and when a service in it last reported that it lacks its journal.
+    pub(super) journal_lost: Mutex<Option<(String, Instant)>>,
     /// How long this process has run since the last message from a leader.
     silence_micros: AtomicU64,
     /// Set during a leadership transfer, when nothing may be written.
@@ -322,6 +325,7 @@ impl RaftNode {
             state: watch::Sender::new(State::Healthy),
             backup: Mutex::default(),
             step: Mutex::default(),
+            journal_lost: Mutex::default(),
             silence_micros,
             is_transferring: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),

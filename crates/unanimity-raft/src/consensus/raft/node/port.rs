@@ -9,6 +9,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::{Call, Inner, RaftNode};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
@@ -142,6 +144,10 @@ impl ReplicatedLog for RaftNode {
 impl Consensus for RaftNode {
     fn is_built_in(&self) -> bool {
         true
+    }
+
+    fn note_lost_journal(&self, process: &str) {
+        *lock(&self.inner.journal_lost) = Some((process.to_owned(), Instant::now()));
     }
 
     fn propose(
