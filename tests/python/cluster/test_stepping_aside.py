@@ -243,6 +243,21 @@ async def test_another_machine_names_the_service_its_dependency_and_its_keys(wor
 
 
 @pytest.mark.long
+async def test_a_leader_whose_port_is_blocked_hands_over_its_leadership(world):
+    async with world:
+        await world.start("abc", has_cluster=True)
+        old = world.services["a"].consensus.leader_id
+        others = [it for it in "abc" if it != old]
+        world.cut.add((old, "port"))
+        for name in others:
+            await world.commit(name, "ada")
+        await world.aside(old)
+        assert {world.services[it].consensus.leader_id for it in others} < set(others)
+        world.cut.clear()
+        await world.commit(old, "ada")
+
+
+@pytest.mark.long
 async def test_doctor_on_another_machine_names_a_service_without_the_journal(world):
     async with world:
         await world.start("abc", has_cluster=True)

@@ -7,6 +7,7 @@
 //! Invariants: only the time during which the process was running counts as silence. One response
 //! ends it.
 
+pub mod leadership;
 #[cfg(test)]
 mod tests;
 

@@ -165,6 +165,41 @@ async fn a_follower_that_returns_deposes_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_hands_over_once_and_only_if_a_majority_cannot_call_it() {
+    let cluster = Cluster::in_memory().of_three().await;
+    let old = cluster.leader().await;
+    let (others, term) = (cluster.others(&old), cluster.node(&old).status_now().term);
+    let block = |from: &str, to: &str| {
+        cluster.net.blocked.lock().unwrap().insert((from.to_owned(), to.to_owned()));
+    };
+    let leaders_later = async || {
+        tokio::time::sleep(cluster.election_timeout * 20).await;
+        let statuses = others.iter().map(|it| cluster.node(it).status_now());
+        statuses.map(|it| (it.term, it.leader.unwrap())).collect::<Vec<_>>()
+    };
+    let unchanged = vec![(term, old.clone()); 2];
+    block(others[0], &old);
+    assert_eq!(leaders_later().await, unchanged);
+    // Neither follower could be elected.
+    block(others[0], others[1]);
+    block(others[1], &old);
+    assert_eq!(leaders_later().await, unchanged);
+
+    cluster.net.blocked.lock().unwrap().retain(|(_, to)| *to == old);
+    let new = leaders_later().await;
+    assert_ne!(new[0].1, old);
+    assert_eq!(new, vec![(term + 1, new[0].1.clone()); 2]);
+    for other in &others {
+        assert_eq!(decided(cluster.node(other), "x", Commit).await, Ok(Commit));
+    }
+    assert_eq!(leaders_later().await, new);
+    cluster.net.blocked.lock().unwrap().clear();
+    assert_eq!(leaders_later().await, new);
+    assert_eq!(decided(cluster.node(&old), "x", Abort).await, Ok(Commit));
+    cluster.close().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_listener_is_notified_of_a_lost_quorum_and_the_missing_nodes() {
     let cluster = Cluster::in_memory().of_three().await;
     let alone = cluster.leader().await;

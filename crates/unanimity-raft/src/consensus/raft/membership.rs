@@ -13,8 +13,8 @@
 //!
 //! To transfer leadership, the leader lets the target catch up, stops sending for 0.7 election
 //! timeouts, and tells it to start an election. The configured timeout is this time plus openraft's
-//! own (1.1 to 1.4 times the value). A leader that closes needs no pause, because any successor
-//! will do.
+//! own (1.1 to 1.4 times the value). A leader that closes, or that cannot be called, needs no
+//! pause, because a majority of successors elects one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -504,8 +504,8 @@ async fn transfer_to(
 }
 
 /// Stops writing, and returns a majority of other voters that have this leader's entire log. They
-/// are in the order in which [`start_elections`] must call them.
-pub(super) async fn successors(inner: &Inner) -> Vec<PeerAddress> {
+/// are in the order in which [`start_elections`] must call them. `among` restricts the choice.
+pub(super) async fn successors(inner: &Inner, among: Option<&[Number]>) -> Vec<PeerAddress> {
     let metrics = inner.metrics();
     let (voters, members) = (voters(&metrics), members(&metrics));
     let majority = voters.len() / 2 + 1;
@@ -517,6 +517,7 @@ pub(super) async fn successors(inner: &Inner) -> Vec<PeerAddress> {
     let caught_up = data.wait_for(|data| {
         let all = data.replication.iter().flatten();
         let others = all.filter(|(id, _)| **id != inner.me && voters.contains(id));
+        let others = others.filter(|(id, _)| among.is_none_or(|it| it.contains(id)));
         current = others.filter(|(_, it)| **it == data.last_log).map(|(id, _)| *id).collect();
         current.len() >= majority
     });
@@ -528,9 +529,32 @@ pub(super) async fn successors(inner: &Inner) -> Vec<PeerAddress> {
     current.iter().take(majority).filter_map(address).collect()
 }
 
-/// Has the successors of a stopped leader elect one of them without waiting for its lease to end.
-/// A candidate ignores that lease, and votes for another one with a higher number. So the last
-/// wins.
+/// Hands the leadership over to a majority that cannot call this node, and so cannot get its vote.
+pub(super) async fn hand_over(inner: &Inner, chosen: &[Number]) {
+    let Ok(_changing) = inner.membership_changes.try_write() else { return };
+    let is_joint = inner.membership().membership().get_joint_config().len() > 1;
+    if is_joint || inner.is_transferring.swap(true, Ordering::SeqCst) {
+        return;
+    }
+    let _transfer = LeadershipTransfer(inner);
+    let successors = successors(inner, Some(chosen)).await;
+    let Some(winner) = successors.last() else { return };
+    tracing::warn!(
+        node = %inner.options.node_id,
+        "the other nodes cannot connect to this node, so it hands its leadership over to {}; check \
+         that its port is open",
+        winner.id
+    );
+    start_elections(inner, &successors).await;
+    // The response to its next heartbeat deposes this node.
+    if inner.is_leader() {
+        inner.while_leading(sleep(inner.options.election_timeout)).await;
+    }
+}
+
+/// Has the successors of a leader that cannot vote elect one of them, without waiting for its lease
+/// to end. A candidate ignores that lease, and votes for another one with a higher number. So the
+/// last wins.
 pub(super) async fn start_elections(inner: &Inner, successors: &[PeerAddress]) {
     for successor in successors {
         let timeout = inner.options.heartbeat_interval;

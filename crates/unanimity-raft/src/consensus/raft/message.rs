@@ -6,6 +6,7 @@
 //! data field instead. Version 0.1.0 neither writes nor reads routes. Invariant: no input can make
 //! decoding panic or allocate more than the input's length.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use openraft::error::{InstallSnapshotError, RaftError as OpenraftError};
@@ -68,6 +69,8 @@ pub(super) enum Request {
     Transfer(String),
     /// Asks the node to start an election.
     Elect,
+    /// Asks which voters respond to the node. Older releases reject it.
+    Survey,
     /// Asks up to which entry the node's archive is complete.
     ArchiveMark,
     /// Archive rows that belong to the next snapshot.
@@ -98,6 +101,8 @@ pub(super) enum Answer {
         #[serde(default)]
         hears_leader: bool,
     },
+    /// The response to a survey.
+    Reached(BTreeSet<Number>),
     /// `None` if the node has no archive.
     ArchiveMark(Result<Option<u64>, String>),
     ArchiveRows(Result<(), String>),

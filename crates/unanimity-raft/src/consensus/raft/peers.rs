@@ -95,6 +95,19 @@ impl Peers {
         self.answer_of(to, self.transport.probe(to, request.encode(route), timeout).await)
     }
 
+    /// Calls a node without noting a failure, which the status would show: an older release may
+    /// reject the request, and no later call may correct the note.
+    pub(super) async fn try_call(
+        &self,
+        to: &PeerAddress,
+        request: Request,
+        timeout: Duration,
+    ) -> Option<Answer> {
+        let route = Route { from: self.incarnation, to: None };
+        let bytes = self.transport.probe(to, request.encode(route), timeout).await.ok()?;
+        Answer::decode(&bytes).ok().filter(|it| !matches!(it, Answer::Refused(_)))
+    }
+
     /// Calls a node that must have this incarnation or a later one.
     async fn call_incarnation(
         &self,

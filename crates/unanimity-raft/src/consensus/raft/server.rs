@@ -10,13 +10,14 @@ use futures_util::future::BoxFuture;
 use openraft::raft::AppendEntriesResponse;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::access::protocol;
 use super::client;
 use super::membership;
 use super::message::{Answer, Request, Route};
 use super::node::leader::check;
-use super::node::{Inner, State, read_index};
+use super::node::{Inner, State, read_index, survey};
 use super::state_machine::{needs_archive, run_blocking};
 use super::transport::Handler;
 use super::types::number;
@@ -96,6 +97,9 @@ async fn hello(inner: &Inner, from: &str, route: Route) -> Answer {
 }
 
 async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) -> Answer {
+    if inner.has_member(from) {
+        lock(&inner.called_at).insert(number(from), Instant::now());
+    }
     if !matches!(request, Request::Hello)
         && let Err(reason) = inner.check_route(from, route)
     {
@@ -138,6 +142,7 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
         Request::Remove(id) => Answer::Changed(membership::remove(inner, &id).await),
         Request::Transfer(id) => Answer::Changed(membership::transfer(inner, &id).await),
         Request::Elect => Answer::Changed(membership::elect(inner).await),
+        Request::Survey => Answer::Reached(survey(inner).await),
         Request::ArchiveMark => {
             let applied = Arc::clone(&inner.applied);
             let mark =

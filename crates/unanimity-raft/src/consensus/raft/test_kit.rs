@@ -30,6 +30,8 @@ pub(super) const BOUND: Duration = Duration::from_secs(60);
 pub(super) struct Net {
     handlers: Mutex<BTreeMap<String, Arc<dyn Handler>>>,
     cut: Mutex<BTreeSet<(String, String)>>,
+    /// The callers and the nodes that they cannot call. Calls in the other direction work.
+    pub(super) blocked: Mutex<BTreeSet<(String, String)>>,
     /// How long each byte of a request takes to arrive.
     pub(super) time_per_byte: Mutex<Duration>,
 }
@@ -38,7 +40,8 @@ impl Net {
     fn is_cut(&self, one: &str, two: &str) -> bool {
         let cut = self.cut.lock().unwrap();
         let pair = |a: &str, b: &str| cut.contains(&(a.to_owned(), b.to_owned()));
-        pair(one, two) || pair(two, one)
+        let is_blocked = self.blocked.lock().unwrap().contains(&(one.to_owned(), two.to_owned()));
+        pair(one, two) || pair(two, one) || is_blocked
     }
 
     /// Isolates a node from all others.

@@ -3,13 +3,14 @@
 //! The caller supplies the transport, and passes the node's handler to it. Each part runs as a
 //! task: `proposer` sends this process's calls, `leader` writes entries, `reader` determines which
 //! entry a read must wait for, `health` monitors the quorum, `elections` prevents needless ones,
-//! `bootstrap` starts a new cluster, and `incarnations` keeps out nodes that lost data, with the
-//! help of `first_contacts`. Invariants:
+//! `callers` replaces a leader that cannot be called, `bootstrap` starts a new cluster, and
+//! `incarnations` keeps out nodes that lost data, with the help of `first_contacts`. Invariants:
 //! - A call returns immediately. Every wait is bounded, and ends when the node stops.
 //! - A process has at most one proposal in flight. Later calls are batched into the next one.
 //! - When `close` returns, all tasks have exited and the data directory is unlocked.
 
 mod bootstrap;
+mod callers;
 mod elections;
 mod first_contacts;
 mod health;
@@ -31,6 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+pub(super) use self::callers::survey;
 pub(super) use self::first_contacts::FirstContacts;
 use self::leader::SubmittedProposal;
 use self::queue::Queue;
@@ -132,6 +134,8 @@ pub(super) struct Inner {
     pub(super) backup: Mutex<Option<BackupStream>>,
     /// The move step that a client is sending.
     pub(super) step: Mutex<Option<PartialStep>>,
+    /// When each node last called this one.
+    pub(super) called_at: Mutex<BTreeMap<Number, Instant>>,
     /// This process's name, and when a service in it last reported that it lacks its journal.
     pub(super) journal_lost: Mutex<Option<(String, Instant)>>,
     /// How long this process has run since the last message from a leader.
@@ -325,6 +329,7 @@ impl RaftNode {
             state: watch::Sender::new(State::Healthy),
             backup: Mutex::default(),
             step: Mutex::default(),
+            called_at: Mutex::default(),
             journal_lost: Mutex::default(),
             silence_micros,
             is_transferring: AtomicBool::new(false),
@@ -334,6 +339,7 @@ impl RaftNode {
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
             spawn_boxed(inner.clone().until_ended(elections::run(inner.clone()))),
+            spawn_boxed(inner.clone().until_ended(callers::run(inner.clone()))),
             spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
             spawn_boxed(proposer::run(Arc::clone(&inner))),
             spawn_boxed(reader::run(Arc::clone(&inner))),
@@ -355,7 +361,7 @@ impl RaftNode {
         let answered = answer_of(|reply| self.inner.propose(vec![Command::Leave], reply));
         // If this times out, the session expires with its lease.
         let _ = tokio::time::timeout(self.inner.options.election_timeout, answered).await;
-        let successors = membership::successors(&self.inner).await;
+        let successors = membership::successors(&self.inner, None).await;
         if !successors.is_empty() {
             // This node must not vote any more, or an early winner would be deposed by a later one.
             self.inner.set_state(State::Closed);
