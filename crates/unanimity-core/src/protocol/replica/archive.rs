@@ -92,12 +92,9 @@ pub trait Archive: Debug + Send + Sync {
     /// Visits inactive coordinations that started after the one with this sequence number.
     fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>));
 
-    /// Counts the inactive hops of choreographed sagas by state. The id of the saga is given if
-    /// that is not inactive.
-    fn count_hops(&self) -> Vec<(TransactionState, Option<CoordinationId>, u64)>;
-
-    /// Counts inactive coordinations by state.
-    fn count_states(&self) -> Vec<(TransactionState, u64)>;
+    /// Counts inactive coordinations by state, at a single moment. Omits those in `outdated`, and
+    /// the hops of choreographed sagas that are inactive or in `recent`.
+    fn count_states(&self, outdated: &[&str], recent: &[&str]) -> Vec<(TransactionState, u64)>;
 
     /// Counts the inactive runs whose ids `is_current` accepts.
     fn count_runs(

@@ -580,26 +580,9 @@ impl Replica {
     pub fn count_archived(&self) -> Vec<(TransactionState, u64)> {
         let ledger = &self.ledger;
         let Some(archive) = &ledger.archive else { return Vec::new() };
-        let mut counts = archive.count_states();
-        let mut subtract = |state: Option<TransactionState>, amount: u64| {
-            if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
-                *count = count.saturating_sub(amount);
-            }
-        };
-        let is_recent = |saga: &CoordinationId| ledger.coordinations.contains_key(saga);
-        for (state, saga, count) in archive.count_hops() {
-            subtract(saga.as_ref().is_none_or(is_recent).then_some(state), count);
-        }
-        let is_subtracted = |old: &Coordination| {
-            let saga = old.request.root.as_ref();
-            saga.is_some_and(|saga| is_recent(saga) || archive.coordination(saga).is_some())
-        };
-        let removed = ledger.removed.keys().filter(|id| !ledger.coordinations.contains_key(*id));
-        for id in ledger.coordinations.keys().chain(removed) {
-            let old = archive.coordination(id).filter(|old| !is_subtracted(old));
-            subtract(old.and_then(|old| old.inactive_state()), 1);
-        }
-        counts
+        let recent: Vec<&str> = ledger.coordinations.keys().map(CoordinationId::as_str).collect();
+        let removed = ledger.removed.keys().map(CoordinationId::as_str);
+        archive.count_states(&removed.chain(recent.iter().copied()).collect::<Vec<_>>(), &recent)
     }
 
     /// Visits coordinations that started after the one with this sequence number.

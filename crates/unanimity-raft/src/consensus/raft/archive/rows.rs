@@ -362,29 +362,23 @@ impl Archive for NodeArchive {
         });
     }
 
-    fn count_hops(&self) -> Vec<(TransactionState, Option<CoordinationId>, u64)> {
-        let sql = "SELECT hop.state, iif(saga.id IS NULL, hop.saga, NULL), count(*) FROM (\
-                 SELECT state, json_extract(body, \
+    fn count_states(&self, outdated: &[&str], recent: &[&str]) -> Vec<(TransactionState, u64)> {
+        // This is a single statement, because a checkpoint may be written between two.
+        let sql = "WITH hops AS (SELECT number, json_extract(body, \
                      '$.records[0][1].request.metadata.\"unanimity.stop\".coordination_id') \
                  AS saga FROM coordinations \
-                 WHERE number IN (SELECT number FROM coordinations WHERE instr(id, '~'))) AS hop \
-             LEFT JOIN coordinations saga ON saga.id = hop.saga \
-             WHERE hop.saga IS NOT NULL GROUP BY 1, 2";
+                 WHERE number IN (SELECT number FROM coordinations WHERE instr(id, '~'))), \
+             omitted AS (SELECT number FROM coordinations \
+                 WHERE id IN (SELECT value FROM json_each(?1)) \
+                 UNION SELECT number FROM hops WHERE saga IN (SELECT value FROM json_each(?2)) \
+                 OR EXISTS (SELECT 1 FROM coordinations c WHERE c.id = hops.saga)) \
+             SELECT state, sum(n) FROM (\
+                 SELECT state, count(*) AS n FROM coordinations GROUP BY state \
+                 UNION ALL SELECT state, -count(*) FROM coordinations \
+                 WHERE number IN omitted GROUP BY state) GROUP BY state";
+        let ids = [outdated, recent].map(|ids| serde_json::Value::from(ids).to_string());
         let mut counts = Vec::new();
-        self.scan(sql, [], |row| {
-            let state = TransactionState::parse(&row.get::<_, String>(0)?);
-            let saga =
-                row.get::<_, Option<String>>(1)?.and_then(|it| CoordinationId::new(&it).ok());
-            let count = unsigned(row.get(2)?);
-            counts.extend(state.map(|state| (state, saga, count)));
-            Ok(true)
-        });
-        counts
-    }
-
-    fn count_states(&self) -> Vec<(TransactionState, u64)> {
-        let mut counts = Vec::new();
-        self.scan("SELECT state, count(*) FROM coordinations GROUP BY state", [], |row| {
+        self.scan(sql, ids, |row| {
             let state = TransactionState::parse(&row.get::<_, String>(0)?);
             counts.extend(state.zip(Some(unsigned(row.get(1)?))));
             Ok(true)
