@@ -34,7 +34,14 @@ from .._views.shortened import shortened
 from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
-from .services import CLUSTER, call_service, deployment_at, is_in_cluster, reader_in_cluster
+from .services import (
+    CLUSTER,
+    NO_RETENTION,
+    call_service,
+    deployment_at,
+    is_in_cluster,
+    reader_in_cluster,
+)
 from .signature import signed_reason
 from .store_states import print_states
 
@@ -296,8 +303,7 @@ def _resolve_block(arguments: Namespace) -> int:
             "parts, use `unanimity recover`, or call service.resolve()"
         )
     reason = signed_reason(arguments.reason)
-    # This service does not know the application's retention period.
-    config = {"retention": {"finished_days": None}, "control": {"enabled": False}}
+    config = {"retention": NO_RETENTION, "control": {"enabled": False}}
     journal = existing_journal(arguments.journal)
     call_service(journal, {}, config, lambda it: it.resolve(arguments.id, "commit", reason))
     result = {"coordination_id": arguments.id, "state": "committed"}

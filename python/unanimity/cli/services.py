@@ -62,6 +62,11 @@ def _is_node(folder: Path) -> bool:
         return False
 
 
+NO_RETENTION = {"finished_days": None, "retention_interval_seconds": 365 * 86_400}
+"""For a service that does not know the application's retention. It removes nothing, and the long
+interval keeps it from telling the others that everything must be kept."""
+
+
 def deployment_at(
     journal: str, reader: Reader | None = None, config: CoordinationConfig | None = None
 ) -> Deployment:
@@ -116,9 +121,7 @@ def call_service(
     from .lock_advice import advising_on_locks
 
     if config is None:
-        # This service does not know the application's retention period. The long interval keeps it
-        # from telling the others that everything must be kept.
-        config = {"retention": {"finished_days": None, "retention_interval_seconds": 365 * 86_400}}
+        config = {"retention": NO_RETENTION}
 
     async def run() -> _Answer:
         async with (
