@@ -167,6 +167,7 @@ async def test_the_latest_records_of_an_overview_have_all_fields(postgres):
         overviews = [await it.overview() for it in (service, Inspector(journal), service)]
     copied = pickle.dumps(overviews.pop().latest)
     assert journal.encode() not in copied
+    assert all(journal not in str(vars(it)) for it in overviews[0].latest)
     for latest in (*(it.latest for it in overviews), pickle.loads(copied)):
         assert [it.operations for it in latest] == [it.operations for it in history]
         assert latest[0] == history[0] and history[0] == latest[0]

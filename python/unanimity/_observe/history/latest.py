@@ -48,11 +48,16 @@ def completed(
 class _LargeRecord(CoordinationRecord):
     """A record that reads its values when one of them is first used."""
 
+    # The address may have a password, which `vars` must not show.
+    __slots__ = ("_source",)
+    _source: tuple[CoordinationRecord, str]
+
     @classmethod
     def of(cls, outline: CoordinationRecord, database: str) -> _LargeRecord:
         record = cls.__new__(cls)
         known = {name: it for name, it in vars(outline).items() if name not in _VALUES}
-        vars(record).update(known, _source=(outline, database))
+        vars(record).update(known)
+        object.__setattr__(record, "_source", (outline, database))
         return record
 
     def __getattr__(self, name: str) -> Any:
@@ -73,7 +78,7 @@ class _LargeRecord(CoordinationRecord):
         return getattr(found, name)
 
     def _outline(self) -> CoordinationRecord:
-        outline: CoordinationRecord = vars(self).get("_source", (self,))[0]
+        outline: CoordinationRecord = getattr(self, "_source", (self,))[0]
         return outline
 
     def _complete(self) -> CoordinationRecord:
@@ -81,7 +86,6 @@ class _LargeRecord(CoordinationRecord):
         record = CoordinationRecord.__new__(CoordinationRecord)
         values = {name: getattr(self, name) for name in _VALUES}
         vars(record).update(vars(self), **values)
-        vars(record).pop("_source", None)
         return record
 
     def __eq__(self, other: object) -> bool:
