@@ -16,6 +16,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -126,14 +127,16 @@ class Fleet:
         self.start(python, node)
         self.wait_for_progress()
 
-    def wait_for_progress(self) -> None:
+    def wait_for_progress(self, attend=lambda: None) -> None:
         """Wait until every process has completed more work of every kind."""
         before = len(self.shop.lines("done"))
         wanted = {f"{name}-{kind}" for name in self.names.values() for kind in self.load}
-        self.shop.until(
-            lambda: wanted <= {id.rpartition("-")[0] for id in self.shop.lines("done")[before:]},
-            f"{self.names} all work",
-        )
+
+        def has_progressed() -> bool:
+            attend()
+            return wanted <= {id.rpartition("-")[0] for id in self.shop.lines("done")[before:]}
+
+        self.shop.until(has_progressed, f"{self.names} all work")
 
     def _response(self, node: str) -> Any:
         output = self.processes[node].stdout
@@ -295,6 +298,13 @@ def leave_letters(fleet: Fleet) -> None:
     wait_for_page(shop, "mail", 1)
 
 
+def has_migrated(psql: list[Any], script: str) -> bool:
+    """A migration gives up if a table is busy, and the guide says to run it again."""
+    done = subprocess.run(psql, input=script, text=True, capture_output=True, check=False)
+    assert done.returncode == 0 or "due to lock timeout" in done.stderr, done.stderr
+    return done.returncode == 0
+
+
 def prepare(fleet: Fleet) -> None:
     """The guide's section "Before the upgrade"."""
     shop = fleet.shop
@@ -311,7 +321,7 @@ def prepare(fleet: Fleet) -> None:
     for database, tables in migrations.items():
         script = fleet.command(NEW, "migrate", "--print-sql", *tables)
         psql = [find_postgres("psql"), "-v", "ON_ERROR_STOP=1", "-q", shop.server.dsn(database)]
-        subprocess.run(psql, input=script, text=True, check=True)
+        shop.until(partial(has_migrated, psql, script), "the migration finds the tables free")
 
 
 def upgrade(fleet: Fleet) -> None:
@@ -463,6 +473,18 @@ def check_that_an_old_node_is_rejected(fleet: Fleet) -> None:
     assert fleet.ask("x", "result", "bulk-again") == RESULT.split(",")
 
 
+def confirm_repeated_commits(fleet: Fleet) -> None:
+    """Resolve the commits that were open in the backup, and whose markers are gone."""
+    failed = ("--state", "failed", "--type", "two_phase_commit")
+    for row in json.loads(
+        fleet.command(fleet.old, "list", *failed, "--json", "--config", "x.yaml")
+    ):
+        id = row["coordination_id"]
+        assert not id.startswith(("restored", *fleet.names.values())), "it began after the restore"
+        print("resolving", id)
+        fleet.command(fleet.old, "resolve", id, "commit", "--reason=restored", "--config", "x.yaml")
+
+
 def restore(fleet: Fleet) -> None:
     """The guide's section "Downgrade". The stores keep their data."""
     shop = fleet.shop
@@ -479,7 +501,7 @@ def restore(fleet: Fleet) -> None:
     fleet.start(fleet.old, NODES)
     assert fleet.ask("z", "result", "old0x-order-0") == RESULT.split(",")
     with feeding_the_outbox(shop, "restored"):
-        fleet.wait_for_progress()
+        fleet.wait_for_progress(lambda: confirm_repeated_commits(fleet))
     finish(fleet)
     # Work that was open at the time of the backup may be repeated.
     later = ("restored", *fleet.names.values())
