@@ -419,8 +419,8 @@ async def test_a_repair_aborts_no_other_key_no_prebuilt_request_and_no_repeat(tm
 async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monkeypatch):
     """The task is cancelled after ten seconds, or after half of the attempt's remaining time if
     that is shorter. If it was passed as a task or awaits one, it has until the attempt's timeout,
-    or else 60 seconds. The compensation starts only once the task has ended. Background tasks, and
-    tasks that other code also awaits, keep running.
+    or else 60 seconds. The compensation starts only once the task has finished. Background tasks,
+    and tasks that other code also awaits, keep running.
     """
     monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
     monkeypatch.setattr("unanimity._runtime.gathers._SHARED_SECONDS", 0.25)

@@ -170,7 +170,10 @@ async def test_a_warning_appears_once_for_each_place(service):
     [
         ({"type": "delete", "value": 1}, "'value'"),
         ({"type": "put", "value": 1, "access": "read"}, "remove 'access'"),
-        ({"type": "put", "value": 1, "compensation": None, "timeout_seconds": 0}, "no timeout"),
+        (
+            {"type": "put", "value": 1, "compensation": None, "timeout_seconds": 0},
+            "no separate timeout",
+        ),
     ],
 )
 async def test_a_field_that_does_not_do_what_it_says_is_reported(service, fields, text):

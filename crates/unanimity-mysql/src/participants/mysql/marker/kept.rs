@@ -62,8 +62,8 @@ pub(in super::super) async fn set_up(store: &Store, conn: &mut Conn) -> Result<(
         if is_blocked && !was_blocked {
             tracing::warn!(
                 store = store.label(),
-                "an open transaction prevents the store from adding a column, so it keeps no commit \
-                 markers yet; it tries again every minute"
+                "an open transaction prevents the store from adding a column, so it keeps no \
+                 commit markers yet; it tries again every minute"
             );
         } else if !is_blocked {
             tracing::warn!(
