@@ -49,6 +49,10 @@ __all__ = [
     "services_of",
 ]
 
+NO_RETENTION = {"finished_days": None, "retention_interval_seconds": 365 * 86_400}
+"""For a service that does not know the application's retention. It removes nothing, and the long
+interval keeps it from telling the others that everything must be kept."""
+
 
 def is_in_cluster(journal: str) -> bool:
     """Whether the journal is in a cluster: it is configured so, or the path is a node's folder."""
@@ -60,11 +64,6 @@ def _is_node(folder: Path) -> bool:
         return (folder / "node.json").is_file()
     except (OSError, ValueError):
         return False
-
-
-NO_RETENTION = {"finished_days": None, "retention_interval_seconds": 365 * 86_400}
-"""For a service that does not know the application's retention. It removes nothing, and the long
-interval keeps it from telling the others that everything must be kept."""
 
 
 def deployment_at(
