@@ -34,19 +34,16 @@ from .._views.shortened import shortened
 from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
-from .services import (
-    CLUSTER,
-    NO_RETENTION,
-    call_service,
-    deployment_at,
-    is_in_cluster,
-    reader_in_cluster,
-)
+from .services import CLUSTER as IN_CLUSTER
+from .services import NO_RETENTION, call_service, deployment_at, is_in_cluster, reader_in_cluster
 from .signature import signed_reason
 from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._operate.control.deployment import Deployment, Reader
+
+# Released programs import it from here.
+CLUSTER = IN_CLUSTER
 
 
 @contextmanager
