@@ -129,7 +129,11 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
         _BY_HAND: f"asyncpg runs three statements on a pool of 20 connections, under {locks}",
     }
     if is_full:
-        setups["tuned"] = "group commit on one connection, and one request for all locks"
+        setups["tuned"] = (
+            "asyncpg writes the records of all callers with one statement, on one connection. The "
+            "lock requests are pipelined on one ZooKeeper session, and are sent together with the "
+            "begin record. Callers do not wait for the last record, or for the release"
+        )
     return Workload(
         f"deployment-{layout}{'-hot' if is_hot else ''}",
         f"`coordinate_transaction` on {servers}, {'one key' if is_hot else 'a key per caller'}",

@@ -27,6 +27,8 @@ SECTIONS = {
         _part("deployment-full-hot", callers=(MANY,)),
         _part("deployment-postgres"),
         _part("deployment-postgres-hot", callers=(MANY,)),
+        _part("deployment-types"),
+        _part("append"),
     ),
     "Workflows": (
         _part("order", "order", "Restate, order"),

@@ -58,7 +58,7 @@ _SMALL = 10
 _FACTS = (
     *("cores", "processor", "memory GiB", "load before", "journals on", "databases on", "python"),
     *("postgresql", "zookeeper", "asyncpg", "kazoo", "dbos", "absurd-sdk", "restate"),
-    *("restate-sdk", "chromadb"),
+    *("restate-sdk", "eventsourcing", "chromadb"),
 )
 _PREFACE = """\
 # Benchmarks
@@ -85,8 +85,8 @@ class _Headline(NamedTuple):
     workload: str
     subject: str
     title: str
-    peer: str = ""
-    peer_title: str = ""
+    peers: dict[str, str]
+    """The title of each peer, by its subject."""
 
 
 _HEADLINES = (
@@ -94,37 +94,34 @@ _HEADLINES = (
         "deployment-full",
         "unanimity",
         "a transaction over two Python stores, on PostgreSQL, ZooKeeper and Raft",
-        "by hand",
-        "a plain script with asyncpg and kazoo, without Raft",
+        {"by hand": "a plain script, without Raft", "tuned": "a tuned script, without Raft"},
     ),
     _Headline(
         "order",
         "order",
         "a workflow of three steps, journal in a file",
-        "Restate, order",
-        "Restate",
+        {"Restate, order": "Restate"},
     ),
     _Headline(
         "order-postgres",
         "order",
         "a workflow of three steps, journal in PostgreSQL",
-        "DBOS, order",
-        "DBOS",
+        {"DBOS, order": "DBOS"},
     ),
-    _Headline("w1", "transaction", "a transaction over two stores in memory, journal in a file"),
+    _Headline(
+        "w1", "transaction", "a transaction over two stores in memory, journal in a file", {}
+    ),
     _Headline(
         "w2",
         "unanimity",
         "a transaction over two PostgreSQL databases",
-        "asyncpg, one message, no log",
-        "a hand-written asyncpg version without a log",
+        {"asyncpg, one message, no log": "a hand-written asyncpg version without a log"},
     ),
     _Headline(
         "w2-last",
         "unanimity, last resource",
         "a transaction over a PostgreSQL row and a file",
-        "two plain writes",
-        "two plain writes, which a crash can separate",
+        {"two plain writes": "two plain writes, which a crash can separate"},
     ),
 )
 
@@ -243,15 +240,19 @@ def _condensed(header: list[str], lines: list[list[str]]) -> list[list[str]]:
 def readme_table(rows: list[dict[str, Any]]) -> str:
     """The README's table of rates."""
 
-    def rates(workload: str, subject: str) -> list[str]:
-        cells = (it for it in _cells(rows, workload) if it.subject == subject)
-        return [f"{it.figures['rate'].median:,.0f}" for it in cells] if subject else ["", ""]
+    def rates(workload: str, *subjects: str) -> list[str]:
+        """Return a cell for each number of callers, with a line for each subject."""
+        found = {(it.subject, it.callers): it.figures["rate"] for it in _cells(rows, workload)}
+        return [
+            "<br>".join(f"{found[subject, callers].median:,.0f}" for subject in subjects)
+            for callers in (FEW, MANY)
+        ]
 
     callers = [f"{FEW} caller", f"{MANY} callers"]
     table = [["per second", *callers, "compared with", *callers], ["---", "---:", "---:"] * 2]
     for it in _HEADLINES:
-        ours = rates(it.workload, it.subject)
-        table.append([it.title, *ours, it.peer_title, *rates(it.workload, it.peer)])
+        ours, theirs = rates(it.workload, it.subject), rates(it.workload, *it.peers)
+        table.append([it.title, *ours, "<br>".join(it.peers.values()), *theirs])
     return "\n".join(map(_markdown_row, table))
 
 
