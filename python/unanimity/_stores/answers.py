@@ -15,8 +15,8 @@ from .._base.log import warn_user
 _FAILURES = frozenset({"FAILED", "FAILURE", "ERROR", "REJECTED"})
 _FLAGS = ("success", "accepted", "ok")
 _RESULT_FIELDS = frozenset(
-    {"status", "store_name", "result", "retryable", "error_message", "error", "message", "reason"}
-).union(_FLAGS)
+    ("status", "store_name", "result", "retryable", "message", "reason", *_FLAGS)
+) | {"coordination_id", "operation_id", "event_id"}
 
 
 def _field(answer: Any, name: str) -> Any:
@@ -44,8 +44,7 @@ def is_failure(answer: Any) -> bool:
         return False
     names: Any = answer if isinstance(answer, Mapping) else getattr(answer, "_fields", None)
     names = names or getattr(answer, "__dict__", None) or getattr(answer, "__slots__", ())
-    is_result = any(it in ("store_name", "retryable") or str(it)[:5] == "error" for it in names)
-    if is_result or _RESULT_FIELDS.issuperset(names):
+    if all(it in _RESULT_FIELDS or str(it).startswith("error") for it in names):
         return True
     warn_user(
         f"a store returned a {type(answer).__name__} that states a failure next to other data, "

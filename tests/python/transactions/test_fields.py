@@ -385,6 +385,9 @@ async def test_each_event_expects_the_version_before_the_request_or_before_itsel
         ((False, "full"), False),
         ({"status": "SUCCESS"}, True),
         ({"payment": 7, "status": "FAILED"}, True),
+        ({"payment": 7, "status": "FAILED", "error_message": "declined"}, True),
+        (SimpleNamespace(job=7, status="FAILED", retryable=True), True),
+        ({"order": 7, "store_name": "Berlin", "status": "REJECTED"}, True),
         (7, True),
     ],
 )
