@@ -160,3 +160,14 @@ async def test_a_stop_changes_nothing_after_a_cancelled_branch(monkeypatch):
     monkeypatch.setitem(globals(), "Incident", incident)
     (operator,) = await operate([19_433])
     assert operator.problem is None
+
+
+@pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="a stop has changed something"),
+    reason="`keep` gives a failed call's key to another task if that calls the step first",
+)
+async def test_a_stop_changes_nothing_after_a_branch_has_overtaken_the_failed_call():
+    # The fix adds a change before the failed call, so another branch reaches that step first.
+    (operator,) = await operate([935_826])
+    assert operator.problem is None
