@@ -57,7 +57,8 @@ included, and neither are other threads, unless noted.
 - **tables**: reading the records of such an operation from a file journal's log, and applying them
   to its tables, in all threads. The records of 200 operations are applied together.
 
-For the bridge, transactions and workflows, the figure is the median of 55 operations.
+For the bridge, transactions and workflows, the figure is the median of 55 operations. These
+counts need Linux 6.12 or later, where a thread can ask not to be preempted for a whole operation.
 
 `BENCH="transaction engine"` counts only the paths with these words. `BENCH="--against DIR"`
 compares with another checkout instead of this page; run `make python RELEASE=1` there first.
@@ -124,7 +125,8 @@ def _is_picked(path: str, words: list[str]) -> bool:
 def _facts() -> Facts:
     """Return what the counts depend on, apart from the code."""
     versions = {name: _version(_output([name, "--version"])) for name in ("rustc", "valgrind")}
-    return {**versions, "libc": platform.libc_ver()[1], "python": platform.python_version()}
+    versions |= {"libc": platform.libc_ver()[1], "python": platform.python_version()}
+    return {**versions, "Linux": _version(platform.release())}
 
 
 def _version(text: str) -> str:

@@ -196,11 +196,19 @@ def _update_tables(path: str, pause: float) -> None:
                 tables.execute("BEGIN IMMEDIATE")
                 filler.communicate(b"\n")
         assert filler.returncode == 0
+        assert _rows_in(journal) == 0
         _report_count()
+        # A reader keeps the log's records in memory, and writes the tables when it closes.
         reader: Any = _engine.JournalReader(journal)
         assert reader.history({"limit": 1})
-        _report_count()
         reader.close()
+        _report_count()
+        assert _rows_in(journal) >= TABLES_OPERATIONS
+
+
+def _rows_in(journal: str) -> int:
+    with closing(sqlite3.connect(journal)) as tables:
+        return int(tables.execute("SELECT count(*) FROM coordination_transactions").fetchone()[0])
 
 
 def main(path: str, pause: str, journal: str = "") -> None:
