@@ -22,11 +22,20 @@ _SECRET = "the secret of the benchmark"
 @contextlib.asynccontextmanager
 async def cluster(folder: Path, *, is_leader: bool = True) -> AsyncIterator[RaftConsensusService]:
     """Start the cluster, and yield the node of this process."""
+    async with cluster_with_pids(folder, is_leader=is_leader) as (node, _):
+        yield node
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_pids(
+    folder: Path, *, is_leader: bool = True
+) -> AsyncIterator[tuple[RaftConsensusService, list[int]]]:
+    """Like `cluster`, but also yield the process ids of the other nodes."""
     nodes, leader = addresses(), IDS[0 if is_leader else 1]
-    with _others(nodes, str(folder)):
+    with _others(nodes, str(folder)) as pids:
         async with node_of(IDS[0], nodes, str(folder)) as node:
             await await_leader(node, leader)
-            yield node
+            yield node, pids
 
 
 async def await_leader(node: RaftConsensusService, leader: str) -> None:
@@ -57,7 +66,7 @@ def node_of(name: str, nodes: list[str], folder: str) -> RaftConsensusService:
 
 
 @contextlib.contextmanager
-def _others(nodes: list[str], folder: str) -> Iterator[None]:
+def _others(nodes: list[str], folder: str) -> Iterator[list[int]]:
     """Run the other two nodes, which exit when their stdin closes."""
     children = [
         subprocess.Popen(
@@ -68,7 +77,7 @@ def _others(nodes: list[str], folder: str) -> Iterator[None]:
         for name in IDS[1:]
     ]
     try:
-        yield
+        yield [it.pid for it in children]
     finally:
         for child in children:
             child.communicate(timeout=60)

@@ -128,6 +128,7 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
         _OURS: "the service's node leads three Raft nodes" if is_full else "",
         _BY_HAND: f"asyncpg runs three statements on a pool of 20 connections, under {locks}",
     }
+    cpu = " The CPU time includes all Raft nodes, but not ZooKeeper." if is_full else ""
     if is_full:
         setups["tuned"] = (
             "asyncpg writes the records of all callers with one statement, on one connection. The "
@@ -143,7 +144,7 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
         relative_goals={_BY_HAND + suffix: goals},
         warm_up=2,
         note="A transaction increments a key in two Python stores. The locks of the scripts end "
-        "with their process, and have no fencing tokens.",
+        f"with their process, and have no fencing tokens.{cpu}",
     )
 
 
@@ -185,13 +186,20 @@ WORKLOADS = (
                 _OURS,
                 "cases.deployment_types",
                 'one service runs requests with "eventual" consistency. It also feeds a '
-                "projection, for which the callers do not wait",
+                "projection, for which the callers do not wait, and which may fall behind",
             ),
             Subject(
                 "eventsourcing",
                 "cases.append_eventsourcing",
                 "that package's `Application.save`, with a thread per caller, a pool of up to 20 "
-                "connections, and no projection. The aggregates stay in memory",
+                "connections, and no projection. The aggregates stay in memory. Each append locks "
+                "the table, so that positions are in commit order, as unanimity's are",
+                environment=PEERS,
+            ),
+            Subject(
+                "eventsourcing, functions",
+                "cases.append_eventsourcing",
+                "the same with `POSTGRES_ENABLE_DB_FUNCTIONS`, which appends with one statement",
                 environment=PEERS,
             ),
         ),

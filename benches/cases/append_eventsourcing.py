@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from measure import Case, Row, arguments, percentiles, server_cpu_seconds
 
+_WITH_FUNCTIONS = "eventsourcing, functions"
 _domain: Any = importlib.import_module("eventsourcing.domain")
 
 
@@ -27,7 +28,7 @@ class Account(_domain.Aggregate):  # type: ignore[misc]
         amount: int
 
 
-def _application(dsn: str) -> Any:
+def _application(dsn: str, *, uses_functions: bool) -> Any:
     server = urlsplit(dsn)
     settings = {
         "DBNAME": server.path.lstrip("/"),
@@ -38,6 +39,7 @@ def _application(dsn: str) -> Any:
         "PASSWORD": server.password or "unused",
         "POOL_SIZE": 5,
         "MAX_OVERFLOW": 15,
+        "ENABLE_DB_FUNCTIONS": "y" if uses_functions else "n",
     }
     environment = {f"POSTGRES_{name}": str(value) for name, value in settings.items()}
     environment["PERSISTENCE_MODULE"] = "eventsourcing.postgres"
@@ -46,7 +48,7 @@ def _application(dsn: str) -> Any:
 
 def measure(case: Case) -> Row:
     """Each caller appends to its own stream, one event at a time."""
-    application = _application(case.databases[0])
+    application = _application(case.databases[0], uses_functions=case.subject == _WITH_FUNCTIONS)
     accounts = [Account() for _ in range(case.callers)]
     application.save(*accounts)
 
@@ -85,4 +87,4 @@ def measure(case: Case) -> Row:
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure(arguments(["eventsourcing"]))))
+    print(json.dumps(measure(arguments(["eventsourcing", _WITH_FUNCTIONS]))))

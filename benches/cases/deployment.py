@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import importlib
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from cluster import cluster
+from cluster import cluster_with_pids
 from measure import Case, Row, main, run_callers
 from plain_stores import coordination_id
 
 from cases.deployment_locks import PipelinedLocks
-from cases.deployment_scripts import PlainScript, TunedScript
+from cases.deployment_scripts import INDEX_PLANS, PlainScript, TunedScript
 from unanimity import (
     AbortResult,
     CommitResult,
@@ -35,7 +35,15 @@ NAMES = ["facts", "index"]
 Operations = list[dict[str, Any]]
 Transact = Callable[[str, Operations], Awaitable[None]]
 Stores = dict[str, "CountingStore"]
-Opener = Callable[[Case, Stores, AsyncExitStack], Awaitable[Transact]]
+Opener = Callable[[Case, Stores, AsyncExitStack], Awaitable["System"]]
+
+
+class System(NamedTuple):
+    """A subject that has started."""
+
+    transact: Transact
+    helpers: Sequence[int] = ()
+    """The ids of its other processes."""
 
 
 class CountingStore:
@@ -66,12 +74,13 @@ class CountingStore:
         return AbortResult(self.store_name, "SUCCESS")
 
 
-async def ours(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
+async def ours(case: Case, stores: Stores, stack: AsyncExitStack) -> System:
     """A service with default settings. With ZooKeeper, it also leads a cluster of three nodes."""
     journal, *ensemble = case.databases
     node = locks = None
+    followers: list[int] = []
     if ensemble:
-        node = await stack.enter_async_context(cluster(case.folder))
+        node, followers = await stack.enter_async_context(cluster_with_pids(case.folder))
         locks = await stack.enter_async_context(ZooKeeperLockManager(ensemble[0]))
     service = CoordinationService(stores, node, locks, journal=journal)
     await stack.enter_async_context(service)
@@ -81,10 +90,10 @@ async def ours(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
         request = CoordinationRequest(id, kind, NAMES, operations, 300, "strong", {})
         (await service.coordinate_transaction(request)).raise_for_state()
 
-    return transact
+    return System(transact, followers)
 
 
-async def plain(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
+async def plain(case: Case, stores: Stores, stack: AsyncExitStack) -> System:
     """A pool of 20 connections, with kazoo's locks or advisory locks."""
 
     async def keep_state(_: object) -> None:
@@ -95,21 +104,21 @@ async def plain(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
     script = PlainScript(stores, await stack.enter_async_context(pool))
     await script.create_table()
     if len(case.databases) == 1:
-        return script.with_advisory_locks
-    return script.with_kazoo(_kazoo(case, stack), stack, case.callers)
+        return System(script.with_advisory_locks)
+    return System(script.with_kazoo(_kazoo(case, stack), stack, case.callers))
 
 
-async def tuned(case: Case, stores: Stores, stack: AsyncExitStack) -> Transact:
+async def tuned(case: Case, stores: Stores, stack: AsyncExitStack) -> System:
     """Group commit on one connection, and pipelined requests to ZooKeeper."""
     asyncpg: Any = importlib.import_module("asyncpg")
-    connection = await asyncpg.connect(case.databases[0])
+    connection = await asyncpg.connect(case.databases[0], server_settings=INDEX_PLANS)
     stack.push_async_callback(connection.close)
     locks = await PipelinedLocks.connect(case.databases[1])
     stack.push_async_callback(locks.close)
     script = TunedScript(stores, connection, locks)
     await script.create_table()
     stack.callback(asyncio.ensure_future(script.write()).cancel)
-    return script.transact
+    return System(script.transact)
 
 
 def _kazoo(case: Case, stack: AsyncExitStack) -> Any:
@@ -135,8 +144,8 @@ async def measured(opener: Opener, is_hot: bool, case: Case) -> Row:
         done += 1
 
     async with AsyncExitStack() as stack:
-        transact = await opener(case, stores, stack)
-        row = await run_callers(case, increment)
+        transact, helpers = await opener(case, stores, stack)
+        row = await run_callers(case, increment, helpers)
     if any(store.values.total() != done for store in stores.values()):
         raise RuntimeError("an update was lost")
     return row

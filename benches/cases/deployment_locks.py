@@ -125,6 +125,12 @@ class _Session(asyncio.Protocol):
         self._transport.write(unsent)
 
 
+def _predecessor(node: bytes, listing: list[bytes]) -> bytes | None:
+    queue, _, own = node.rpartition(b"/")
+    ahead = [it for it in listing if it < own]
+    return queue + b"/" + max(ahead) if ahead else None
+
+
 class PipelinedLocks:
     """Exclusive locks, which take one round trip if they are free, and end with the session."""
 
@@ -154,17 +160,18 @@ class PipelinedLocks:
         created = [request(_CREATE, _creation(it, b"", _PERSISTENT)) for it in new]
         entries = (_creation(it + b"/", owner.encode(), _EPHEMERAL_SEQUENTIAL) for it in queues)
         joining = request(_MULTI, _atomic(_CREATE, entries))
-        listings = [self._list(it) for it in queues]
-        # Responses arrive in order, so the task is suspended only once.
-        await listings[-1]
+        listings = await self._list(queues)
         for it in created:
             it.result().checked(_NODE_EXISTS)
         joined, nodes = joining.result().checked(), []
-        for listing in listings:
+        for _ in queues:
             if joined.fields(_PART)[0] != _CREATE:
                 raise RuntimeError(f"could not join the queues of {names}")
             nodes.append(joined.string())
-            await self._reach_front(nodes[-1], listing.result())
+        while ahead := next(filter(None, map(_predecessor, nodes, listings)), None):
+            await self._await_deletion(ahead)
+            # That node may have been a waiter whose session has ended, and not the holder.
+            listings = await self._list(queues)
         return nodes
 
     def release(self, nodes: list[bytes]) -> None:
@@ -172,15 +179,11 @@ class PipelinedLocks:
         deletions = (_sized(it) + _INT.pack(_ANY_VERSION) for it in nodes)
         self._session.request(_MULTI, _atomic(_DELETE, deletions))
 
-    def _list(self, queue: bytes) -> asyncio.Future[_Response]:
-        return self._session.request(_GET_CHILDREN, _sized(queue) + b"\0")
-
-    async def _reach_front(self, node: bytes, listing: _Response) -> None:
-        queue, _, own = node.rpartition(b"/")
-        while ahead := [it for it in listing.checked().strings() if it < own]:
-            await self._await_deletion(queue + b"/" + max(ahead))
-            # That node may have been a waiter whose session has ended, and not the holder.
-            listing = await self._list(queue)
+    async def _list(self, queues: list[bytes]) -> list[list[bytes]]:
+        responses = [self._session.request(_GET_CHILDREN, _sized(it) + b"\0") for it in queues]
+        # Responses arrive in order, so the task is suspended only once.
+        await responses[-1]
+        return [it.result().checked().strings() for it in responses]
 
     async def _await_deletion(self, node: bytes) -> None:
         deleted = self._session.watches[node] = asyncio.get_running_loop().create_future()

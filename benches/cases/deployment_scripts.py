@@ -29,15 +29,28 @@ _DECIDE = """UPDATE coordination_transactions SET state = 'committing', updated_
     WHERE coordination_id = $1 AND state = 'preparing'"""
 _END = """UPDATE coordination_transactions
     SET state = 'committed', updated_at = now(), completed_at = now() WHERE coordination_id = $1"""
+# The three statements above, each for many transactions. Returns the number of decisions.
+# The concatenation keeps the planner from using the index on `state`.
 _BATCH = """
 WITH begun AS (
     INSERT INTO coordination_transactions
-    SELECT id, 'two_phase_commit', $1, operations, 'preparing', 300, 'strong', '{}'
-    FROM unnest($2::text[], $3::jsonb[]) AS new (id, operations))
-UPDATE coordination_transactions SET updated_at = now(),
-    state = CASE state WHEN 'preparing' THEN 'committing' ELSE 'committed' END,
-    completed_at = CASE state WHEN 'committing' THEN now() END
-WHERE coordination_id = ANY ($4::text[]) AND state NOT IN ('aborting', 'aborted')"""
+    VALUES (unnest($1::text[]), 'two_phase_commit', $2, unnest($3::jsonb[]), 'preparing', 300,
+        'strong', '{}')
+), decided AS (
+    UPDATE coordination_transactions SET state = 'committing', updated_at = now()
+    WHERE coordination_id = ANY ($4::text[]) AND state || '' = 'preparing' RETURNING 1
+), ended AS (
+    UPDATE coordination_transactions
+    SET state = 'committed', updated_at = now(), completed_at = now()
+    WHERE coordination_id = ANY ($5::text[])
+)
+SELECT count(*) FROM decided"""
+INDEX_PLANS = {
+    "plan_cache_mode": "force_generic_plan",
+    "enable_seqscan": "off",
+    "enable_bitmapscan": "off",
+}
+"""The tuned script's session plans its statement once, as if the table were already large."""
 
 
 class _Script:
@@ -117,21 +130,21 @@ class TunedScript(_Script):
         super().__init__(stores, connection)
         self._locks, self._loop = locks, asyncio.get_running_loop()
         self._begun: dict[str, str] = {}
-        self._advanced: list[str] = []
+        self._decided: list[str] = []
+        self._ended: list[str] = []
         self._written: asyncio.Future[None] = self._loop.create_future()
         self._is_needed = asyncio.Event()
 
     async def write(self) -> None:
         """Write everything that is pending with one statement, whenever a caller is waiting."""
-        await self._database.execute("SET plan_cache_mode = force_generic_plan")
-        await self._database.execute("SET enable_seqscan = off; SET enable_bitmapscan = off")
         while await self._is_needed.wait():
             self._is_needed.clear()
-            begun, advanced, written = self._begun, self._advanced, self._written
-            self._begun, self._advanced, self._written = {}, [], self._loop.create_future()
-            values = (self._names, list(begun), list(begun.values()), advanced)
+            begun, decided, written = self._begun, self._decided, self._written
+            values = (list(begun), self._names, list(begun.values()), decided, self._ended)
+            self._begun, self._decided, self._ended = {}, [], []
+            self._written = self._loop.create_future()
             try:
-                if await self._database.execute(_BATCH, *values) != f"UPDATE {len(advanced)}":
+                if await self._database.fetchval(_BATCH, *values) != len(decided):
                     raise RuntimeError("a transaction was aborted")
             except Exception as error:
                 written.set_exception(error)
@@ -145,10 +158,10 @@ class TunedScript(_Script):
         nodes = await self._locks.acquire(_lock_names(operations), id)
         await begun
         await self._prepare(id, operations)
-        self._advanced.append(id)
+        self._decided.append(id)
         await self._next_write()
         await self._commit(id)
-        self._advanced.append(id)
+        self._ended.append(id)
         self._locks.release(nodes)
 
     def _next_write(self) -> asyncio.Future[None]:

@@ -40,7 +40,7 @@ from unanimity import (
 _STORES = ("facts", "index")
 _STEPS = (*_STORES, _STORES[0])
 _PROJECTION = "totals"
-_JOINING_SECONDS_MAX = 60
+_WAIT_SECONDS_MAX = 60
 
 
 @dataclass(frozen=True)
@@ -213,7 +213,7 @@ async def _await_subscribers(journal: str, requests: Requests) -> None:
     """Run sagas until all services use the bus, which each does once it has seen an open saga."""
     asyncpg: Any = importlib.import_module("asyncpg")
     connection = await asyncpg.connect(journal)
-    deadline = time.monotonic() + _JOINING_SECONDS_MAX
+    deadline = time.monotonic() + _WAIT_SECONDS_MAX
     await requests.submit()
     while await connection.fetchval("SELECT count(*) FROM bus_sessions") < len(IDS):
         if time.monotonic() > deadline:
@@ -258,9 +258,16 @@ async def in_deployment(kind: Kind, case: Case) -> Row:
 
 async def append(case: Case) -> Row:
     """One service on PostgreSQL. Its projection runs in the background, and is not awaited."""
-    async with CoordinationService(_stores(_APPEND), journal=case.databases[0]) as service:
+    projection = Projection()
+    async with CoordinationService({_PROJECTION: projection}, journal=case.databases[0]) as service:
         requests = Requests(service, _APPEND, case.callers)
-        return await run_callers(case, lambda _: requests.submit())
+        row = await run_callers(case, lambda _: requests.submit())
+        deadline = time.monotonic() + _WAIT_SECONDS_MAX
+        while projection.applied < requests.count and time.monotonic() < deadline:
+            await asyncio.sleep(0.05)
+    if projection.applied != requests.count:
+        raise RuntimeError(f"{projection.applied} of {requests.count} events were projected")
+    return row
 
 
 if __name__ == "__main__":
