@@ -15,8 +15,8 @@ from .._base.log import warn_user
 _FAILURES = frozenset({"FAILED", "FAILURE", "ERROR", "REJECTED"})
 _FLAGS = ("success", "accepted", "ok")
 _RESULT_FIELDS = frozenset(
-    ("status", "store_name", "result", "retryable", "message", "reason", *_FLAGS)
-) | {"coordination_id", "operation_id", "event_id"}
+    {"status", "store_name", "result", "retryable", "message", "reason", *_FLAGS}
+)
 
 
 def _field(answer: Any, name: str) -> Any:
