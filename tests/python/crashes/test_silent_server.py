@@ -15,7 +15,8 @@ import pytest
 
 from ledger import request
 from servers.journal_databases import journal_dsn
-from unanimity import CoordinationService, PostgresStore, StoreError
+from servers.postgres_cluster import PostgresCluster
+from unanimity import CoordinationService, JournalError, PostgresStore, StoreError
 from waiting import until
 
 pytestmark = [
@@ -114,6 +115,24 @@ async def test_new_requests_fail_within_ten_seconds_and_succeed_afterwards(postg
             return all(it.completed_at for it in await service.history())
 
         await until(is_idle, "the end of every request that has reached the journal")
+
+
+async def test_a_silence_is_reported_with_its_cause(ledgers):
+    with PostgresCluster() as server:
+        dsn = f"postgresql://postgres@/postgres?host={server.folder}&port={server.port}"
+        async with CoordinationService(ledgers, journal=dsn) as service:
+            await asyncio.to_thread(server.stop)
+
+            async def error():
+                with pytest.raises(JournalError) as caught:
+                    await service.history()
+                return str(caught.value)
+
+            async def is_silent():
+                return "has not responded" in await error()
+
+            await until(is_silent)
+            assert "No such file" in await error()
 
 
 async def test_a_request_waits_for_a_server_that_is_only_slow(postgres, ledgers):

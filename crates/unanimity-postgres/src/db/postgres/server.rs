@@ -4,8 +4,7 @@
 //! them. Invariant: no message built here contains the password.
 
 use std::fmt::Write as _;
-use std::future::ready;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -242,24 +241,19 @@ impl Server {
         Ok((client, driver))
     }
 
-    /// Whether any machine at the address accepts or refuses a connection, even if its server
+    /// Succeeds if any machine at the address accepts or refuses a connection, even if its server
     /// has stalled.
-    pub async fn is_reachable(&self) -> bool {
-        let of_endpoint = async |endpoint: Endpoint| {
-            let error = endpoint.connect(&self.address.tcp).await.err();
-            error.is_none_or(|it| it.kind() == ErrorKind::ConnectionRefused)
+    pub async fn reach_machine(&self) -> io::Result<()> {
+        let of_endpoint = async |endpoint: Endpoint| match endpoint.connect(&self.address.tcp).await
+        {
+            Err(error) if error.kind() != ErrorKind::ConnectionRefused => Err(error),
+            _ => Ok(()),
         };
         let of_host = async |host: Host| {
-            let endpoints = Endpoint::all_of(&host).await.unwrap_or_default();
-            endpoints
-                .into_iter()
-                .map(&of_endpoint)
-                .collect::<FuturesUnordered<_>>()
-                .any(ready)
+            any_success(Endpoint::all_of(&host).await?.into_iter().map(&of_endpoint).collect())
                 .await
         };
-        let hosts = self.address.hosts.iter().cloned();
-        hosts.map(&of_host).collect::<FuturesUnordered<_>>().any(ready).await
+        any_success(self.address.hosts.iter().cloned().map(&of_host).collect()).await
     }
 
     /// Tries each host in turn, and each of its IP addresses.
@@ -519,6 +513,18 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
         cause = inner.source();
     }
     text
+}
+
+/// Succeeds as soon as one attempt does. Otherwise, returns the last error.
+async fn any_success(
+    mut attempts: FuturesUnordered<impl Future<Output = io::Result<()>>>,
+) -> io::Result<()> {
+    let mut last = ErrorKind::NotFound.into();
+    while let Some(result) = attempts.next().await {
+        let Err(error) = result else { return Ok(()) };
+        last = error;
+    }
+    Err(last)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! and a failover is not cut short. Only the time during which this process was running counts. A
 //! silence looks like broken connections, so it needs no separate recovery.
 
-use std::future::{pending, ready};
+use std::future::pending;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -74,33 +74,41 @@ async fn investigate(inner: &Inner) {
     let options = &inner.options;
     let doubt = options.heartbeat * DOUBT_AFTER;
     sleep(doubt).await;
+    let cause = watch::Sender::new(String::new());
     let declare = async {
         let (mut silence, limit) = (doubt, options.patience.max(options.heartbeat_timeout));
         while silence < limit.max(doubt * 2) {
             sleep(STEP).await;
             silence += STEP;
         }
-        let message = format!("the server has not responded for {} s", silence.as_secs());
+        let seconds = silence.as_secs();
+        let message = format!("the server has not responded for {seconds} s{}", *cause.borrow());
         inner.silence.error.send_replace(Some(StorageError::Unavailable(message)));
         close_links_to(&inner.server);
         pending::<()>().await;
     };
     tokio::select! {
         biased;
-        () = Box::pin(reach(&inner.server)) => {}
+        () = Box::pin(reach(&inner.server, &cause)) => {}
         () = declare => {}
     }
 }
 
 /// Returns once a machine responds. The attempts overlap, because the name may move to another one.
-async fn reach(server: &Server) {
+/// `cause` receives the last error, such as that of a name that no longer resolves.
+async fn reach(server: &Server, cause: &watch::Sender<String>) {
     let mut attempts = FuturesUnordered::new();
     loop {
-        attempts.push(timeout(PROBE_MAX, server.is_reachable()));
+        attempts.push(timeout(PROBE_MAX, server.reach_machine()));
         let response = async {
-            if !attempts.by_ref().any(|it| ready(it == Ok(true))).await {
-                pending::<()>().await;
+            while let Some(attempt) = attempts.next().await {
+                match attempt {
+                    Ok(Ok(())) => return,
+                    Ok(Err(error)) => drop(cause.send_replace(format!(": {error}"))),
+                    Err(_elapsed) => {}
+                }
             }
+            pending::<()>().await;
         };
         if timeout(PROBE_INTERVAL, response).await.is_ok() {
             return;
