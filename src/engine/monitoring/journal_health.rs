@@ -34,6 +34,11 @@ impl JournalHealth {
         lock(&self.0).reported = error.map(ToString::to_string);
     }
 
+    /// Whether the journal itself reports an error. That of a probe lasts until the next probe.
+    pub(crate) fn is_failing(&self) -> bool {
+        lock(&self.0).reported.is_some()
+    }
+
     /// The reason why the journal is not writable, if one is known.
     pub(crate) fn error(&self, now: Timestamp) -> Option<String> {
         let status = lock(&self.0);

@@ -193,7 +193,7 @@ impl EngineState {
         let is_journal_reported = machine.reported().any(|it| it == Dependency::Journal);
         // An idle service does not probe its journal, but its heartbeats fail.
         if let Some(consensus) = &core.ports.consensus
-            && (is_journal_reported || core.journal_health.error(now).is_some())
+            && (is_journal_reported || core.journal_health.is_failing())
         {
             consensus.note_lost_journal(core.process_name());
         }

@@ -288,6 +288,27 @@ async def test_doctor_on_another_machine_names_a_service_without_the_journal(wor
 
 
 @pytest.mark.long
+async def test_a_failed_probe_does_not_keep_a_node_reporting_a_lost_journal(world):
+    async with world:
+        # The alerts would probe again.
+        settings = {"monitoring": {"alerts": {"enabled": False}}}
+        await world.start("a", has_cluster=True, settings=settings)
+        service = world.services["a"]
+
+        async def is_reported():
+            return (await service.consensus.status())["without_journal"] is not None
+
+        async def has_ended():
+            return not await is_reported()
+
+        world.cut.add(("a", "journal"))
+        await until(is_reported, "the report", SECONDS)
+        await asyncio.gather(service.overview(), service.ready(), return_exceptions=True)
+        world.cut.clear()
+        await until(has_ended, "the end of the report", SECONDS)
+
+
+@pytest.mark.long
 async def test_no_work_moves_if_every_service_has_lost_the_cluster(world):
     async with world:
         await world.start("abc", has_cluster=True)
