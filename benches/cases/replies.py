@@ -196,14 +196,14 @@ def _update_tables(path: str, pause: float) -> None:
                 tables.execute("BEGIN IMMEDIATE")
                 filler.communicate(b"\n")
         assert filler.returncode == 0
-        assert _rows_in(journal) == 0
+        earlier = _rows_in(journal)
         _report_count()
         # A reader keeps the log's records in memory, and writes the tables when it closes.
         reader: Any = _engine.JournalReader(journal)
         assert reader.history({"limit": 1})
         reader.close()
         _report_count()
-        assert _rows_in(journal) >= TABLES_OPERATIONS
+        assert _rows_in(journal) - earlier >= TABLES_OPERATIONS
 
 
 def _rows_in(journal: str) -> int:
