@@ -50,6 +50,8 @@ pub struct Options {
     pub marker_period: Duration,
     /// How often expired coordinations are removed.
     pub retention_interval: Duration,
+    /// Whether other services learn of a long retention. A command's is not the application's.
+    pub announces_retention: bool,
     /// The size in bytes of the largest value that a two-phase commit's record stores in full
     /// (`journal_values_max_bytes`), or `None` for no limit.
     pub journal_values_max: Option<usize>,
@@ -83,6 +85,7 @@ impl Default for Options {
             retention: Some(crate::protocol::retention_schedule::DEFAULT_AGE),
             marker_period: Duration::from_secs(2 * 86_400),
             retention_interval: Duration::from_secs(3_600),
+            announces_retention: true,
             journal_values_max: None,
             recovery_wait: Duration::from_secs(10),
             starts_without_stores: false,

@@ -166,6 +166,7 @@ pub(crate) async fn run(core: Weak<Core>) {
     let Some(live) = core.upgrade() else { return };
     let (age, interval) = (live.ports.options.retention, live.ports.options.retention_interval);
     let has_consensus = live.ports.consensus.is_some();
+    let announces = live.ports.options.announces_retention;
     let stores = live.ports.stores.iter().map(|(name, ..)| name);
     let mut schedule = Schedule::new(env!("CARGO_PKG_VERSION"), stores, age, interval);
     drop(live);
@@ -175,7 +176,7 @@ pub(crate) async fn run(core: Weak<Core>) {
         let note = history.note(schedule.key()).await;
         let (now, mut known) =
             (Clock::start().now(), note.as_ref().ok().and_then(Option::as_deref));
-        if let Some(text) = schedule.announcement(now) {
+        if announces && let Some(text) = schedule.announce(now) {
             history.set_note(LONGER_KEY, text).await;
         }
         if schedule.must_ask(now, known) {

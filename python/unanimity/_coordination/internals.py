@@ -107,6 +107,10 @@ class Internals:
         """Let the service start while stores are unavailable. They are attached later."""
         self._service._settings["starts_without_stores"] = True
 
+    def hide_retention(self) -> None:
+        """Keep the service from telling the others how long it keeps finished coordinations."""
+        self._service._settings["announces_retention"] = False
+
     # ---- state and parts ----
 
     @property

@@ -49,9 +49,8 @@ __all__ = [
     "services_of",
 ]
 
-NO_RETENTION = {"finished_days": None, "retention_interval_seconds": 365 * 86_400}
-"""For a service that does not know the application's retention. It removes nothing, and the long
-interval keeps it from telling the others that everything must be kept."""
+NO_RETENTION = {"finished_days": None}
+"""For a service that does not know the application's retention."""
 
 
 def is_in_cluster(journal: str) -> bool:
@@ -116,6 +115,7 @@ def call_service(
 ) -> _Answer:
     """Start a temporary service with the journal and the stores, and run `call` on it."""
     from .._backends.consensus.commands import as_command
+    from .._coordination.internals import Internals
     from .._service import CoordinationService
     from .lock_advice import advising_on_locks
 
@@ -123,10 +123,9 @@ def call_service(
         config = {"retention": NO_RETENTION}
 
     async def run() -> _Answer:
-        async with (
-            CoordinationService(stores, journal=journal, config=config, **options) as service,
-            advising_on_locks(service) if takes_locks else nullcontext(),
-        ):
+        service = CoordinationService(stores, journal=journal, config=config, **options)
+        Internals(service).hide_retention()
+        async with service, advising_on_locks(service) if takes_locks else nullcontext():
             return await call(service)
 
     with as_command():

@@ -254,6 +254,7 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
             "retention_interval_seconds",
             default.retention_interval,
         )?,
+        announces_retention: number(config, "announces_retention")?.unwrap_or(true),
         journal_values_max: number(config, "journal_values_max_bytes")?,
         starts_without_stores: number(config, "starts_without_stores")?.unwrap_or(false),
         ..default

@@ -26,6 +26,8 @@ pub const LONGER_KEY: &str = "retention longer";
 /// How long finished coordinations are kept by default.
 pub const DEFAULT_AGE: Duration = Duration::from_secs(30 * 86_400);
 
+/// How often the note under [`LONGER_KEY`] is renewed.
+const RENEWAL: Duration = Duration::from_secs(3_600);
 const REPORTS_PER_INTERVAL: u32 = 20;
 const REPORT_PAUSE_MIN: Duration = Duration::from_millis(10);
 const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -50,6 +52,7 @@ pub struct Schedule {
     interval: Duration,
     /// How long this service has run since its own last round.
     own: Duration,
+    announced_at: Option<Timestamp>,
 }
 
 impl Schedule {
@@ -68,7 +71,7 @@ impl Schedule {
             (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
         let (key, age) = (format!("{KEY_PREFIX}{digest:016x}"), age.unwrap_or(Duration::MAX));
-        Self { key, release, age, interval, own: Duration::ZERO }
+        Self { key, release, age, interval, own: Duration::ZERO, announced_at: None }
     }
 
     /// The key of the note.
@@ -83,11 +86,14 @@ impl Schedule {
         pause.min(self.interval.saturating_sub(self.own))
     }
 
-    /// The text to write under [`LONGER_KEY`] before the next [`Self::advance`], if any. It is
-    /// renewed once per interval, so a service that could not keep it in force writes none.
-    pub fn announcement(&self, now: Timestamp) -> Option<String> {
-        let is_due = self.age > DEFAULT_AGE && self.interval < DEFAULT_AGE && self.own.is_zero();
-        is_due.then(|| now.0.to_string())
+    /// The text to write under [`LONGER_KEY`] now, if any.
+    pub fn announce(&mut self, now: Timestamp) -> Option<String> {
+        let is_recent = self.announced_at.is_some_and(|at| now.since(at) < RENEWAL);
+        if self.age <= DEFAULT_AGE || is_recent {
+            return None;
+        }
+        self.announced_at = Some(now);
+        Some(now.0.to_string())
     }
 
     /// Whether `note` would start a round that [`forbids_notes`] can prevent.

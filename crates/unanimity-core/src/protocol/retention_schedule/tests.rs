@@ -76,14 +76,26 @@ fn only_the_default_yields_to_a_longer_retention_and_only_while_that_is_in_use()
     let note = Some(r#"{"release":"1","total":{"secs":3595,"nanos":0},"at":0}"#);
     let now = Timestamp(0) + HOUR;
     let roles = [Some(HOUR), Some(DEFAULT_AGE), Some(DEFAULT_AGE * 2), None].map(|age| {
-        let schedule = Schedule::new("1", [], age, HOUR);
+        let mut schedule = Schedule::new("1", [], age, HOUR);
         assert!(!schedule.must_ask(now, None));
-        (schedule.must_ask(now, note), schedule.announcement(now))
+        (schedule.must_ask(now, note), schedule.announce(now))
     });
     let announces = (false, Some("3600000000".to_owned()));
     assert_eq!(roles, [(false, None), (true, None), announces.clone(), announces]);
-    assert_eq!(Schedule::new("1", [], None, DEFAULT_AGE).announcement(now), None);
     let forbids = |at| forbids_notes(at, Some("3600000000"));
     assert_eq!([now, now + DEFAULT_AGE].map(forbids), [true, false]);
     assert!(!forbids_notes(now, None));
+}
+
+#[test]
+fn a_longer_retention_stays_in_force_whatever_its_interval() {
+    for interval in [HOUR / 60, HOUR, DEFAULT_AGE, DEFAULT_AGE * 12] {
+        let (mut schedule, mut note) = (Schedule::new("1", [], None, interval), None);
+        for now in (0..2 * 31 * 24).map(|hours| Timestamp(0) + HOUR * hours) {
+            note = schedule.announce(now).or(note);
+            assert_eq!(schedule.announce(now + HOUR / 2), None);
+            schedule.advance(now, None);
+            assert!(forbids_notes(now, note.as_deref()), "{interval:?} at {now:?}");
+        }
+    }
 }
