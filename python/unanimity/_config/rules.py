@@ -18,6 +18,13 @@ Violations = Iterator[tuple[str, str, str]]
 _SECRET_BYTES_MIN = 16
 _NODES = "consensus.cluster_nodes"
 _DATABASE = "database.connection_string"
+_ADDRESS_EXAMPLES = {
+    _DATABASE: "postgresql://user:password@host:5432/database",
+    "event_bus.url": "nats://host:4222",
+    "lock_manager.postgres.connection_string": "postgresql://user:password@host:5432/database",
+    "lock_manager.zookeeper.connection_string": "zk1:2181,zk2:2181",
+    "lock_manager.zookeeper.lock_root_path": "/memory_os/locks",
+}
 
 
 class Settings:
@@ -128,6 +135,13 @@ def _database(settings: Settings) -> Violations:
         yield _DATABASE, f"is a {scheme}:// URL, which is not supported", hint
 
 
+def _bare_numbers(settings: Settings) -> Violations:
+    # A file's numbers are converted to text, so a port without its host would pass.
+    for path, example in _ADDRESS_EXAMPLES.items():
+        if (settings[path] or "").isdecimal():
+            yield path, "is only a number", f"use a value such as {example}"
+
+
 def _event_bus(settings: Settings) -> Violations:
     backend, url, journal = "event_bus.backend", "event_bus.url", settings["journal"] or ""
     if settings[backend] == "nats" and settings.are_unset(url):
@@ -179,6 +193,7 @@ _RULES = (
     _this_node,
     _lock_manager,
     _database,
+    _bare_numbers,
     _event_bus,
     _tls,
     _secret,

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 import suite
-from unanimity import CoordinationConfig
+from unanimity import ConfigError, CoordinationConfig
 
 APPLICATION = """\
 logging:
@@ -67,6 +67,21 @@ coordination_service:
 @pytest.mark.parametrize("text", ["7", "007", "1.10", "1e3", "0x1F", "no", "True", "30_000"])
 def test_text_keeps_its_spelling(tmp_path, text):
     assert read(tmp_path, f"coordination_service:\n  node_id: {text}\n").node_id == text
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "database: {connection_string: 5432}",
+        "event_bus: {url: 4222}",
+        "lock_manager: {postgres: {connection_string: 5432}}",
+        "lock_manager: {zookeeper: {connection_string: 2181}}",
+        "lock_manager: {zookeeper: {lock_root_path: 7}}",
+    ],
+)
+def test_a_number_is_not_taken_for_an_address(tmp_path, setting):
+    with pytest.raises(ConfigError, match=r"config.yaml:2: .* is only a number"):
+        read(tmp_path, f"coordination_service:\n  {setting}\n")
 
 
 def test_quoted_values_have_the_type_of_their_setting(tmp_path):
