@@ -9,7 +9,7 @@ use crate::base::seed::{first_seed, from_environment, sized};
 use crate::base::sync::lock;
 use crate::engine::planted::Bug;
 use crate::model::outcome::OutcomeKind;
-use crate::protocol::stepping_aside::Dependency;
+use crate::protocol::stepping_aside::{Dependency, STEP_ASIDE_AFTER, TICK};
 
 use super::network::Report;
 use super::scripts_test::MOMENT;
@@ -24,9 +24,10 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const BLOCKED: &str = "a key is still blocked";
 
 impl World {
-    /// Submits random work, with pauses of up to `pause_max` milliseconds.
-    fn work_for(&mut self, time: Duration, pause_max: usize) {
-        let until = self.network.now() + time;
+    /// Submits random work, with pauses of up to `pause_max` milliseconds. Returns when the broken
+    /// process first got some.
+    fn work_for(&mut self, time: Duration, pause_max: usize) -> Option<Duration> {
+        let (until, mut first_use) = (self.network.now() + time, None);
         while self.network.now() < until && !self.network.has_failed() {
             let kind = self.network.pick(&[Kind::Transaction, Kind::Saga]);
             let work = Work {
@@ -34,10 +35,13 @@ impl World {
                 resource: self.network.pick(&KEYS).to_owned(),
                 ..Work::new(&format!("w{}", self.ids.len()), kind)
             };
-            self.submit(self.network.pick(&[BROKEN, HEALTHY]), &work);
+            let process = self.network.pick(&[BROKEN, HEALTHY]);
+            first_use = first_use.or((process == BROKEN).then(|| self.network.now()));
+            self.submit(process, &work);
             let next = self.network.after(1, pause_max).min(until);
             self.run_for(next.saturating_sub(self.network.now()));
         }
+        first_use
     }
 
     /// Checks that a process commits a change of each key within a few seconds.
@@ -78,7 +82,13 @@ fn play(world: &mut World, dependency: Dependency) {
             world.run_for(Duration::from_secs(5));
             world.start(HEALTHY);
         }
-        world.work_for((lost_at + WAIT_MAX).saturating_sub(world.network.now()), 2_000);
+        let left = (lost_at + WAIT_MAX).saturating_sub(world.network.now());
+        let first_use = world.work_for(left, 2_000);
+        // An idle process blocks no key and does not call its journal, so its silence starts later.
+        if let Some(at) = first_use.filter(|_| dependency == Dependency::Journal) {
+            let due = at + STEP_ASIDE_AFTER + 2 * TICK;
+            world.work_for(due.saturating_sub(world.network.now()), 2_000);
+        }
         world.use_every_key(HEALTHY, BLOCKED);
     }
     world.end_faults();
@@ -109,6 +119,11 @@ fn check_loss_of(dependency: Dependency, happens: &[&str]) {
 #[test]
 fn a_process_without_the_journal_blocks_nobody() {
     check_loss_of(Dependency::Journal, &["adoptions"]);
+}
+
+#[test]
+fn a_process_that_is_idle_when_it_loses_the_journal_steps_aside_later() {
+    assert_eq!(run(Dependency::Journal, 140_639_846, None, false).failure, None);
 }
 
 #[test]
