@@ -143,8 +143,8 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
         server="database and zookeeper" if is_full else "database",
         relative_goals={_BY_HAND + suffix: goals},
         warm_up=2,
-        note="A transaction increments a key in two Python stores. The locks of the scripts end "
-        f"with their process, and have no fencing tokens.{cpu}",
+        note="A transaction increments a key in two Python stores. The scripts do not recover "
+        f"after a crash. Their locks end with their process, and have no fencing tokens.{cpu}",
     )
 
 
@@ -199,7 +199,8 @@ WORKLOADS = (
             Subject(
                 "eventsourcing, functions",
                 "cases.append_eventsourcing",
-                "the same with `POSTGRES_ENABLE_DB_FUNCTIONS`, which appends with one statement",
+                "the same with `POSTGRES_ENABLE_DB_FUNCTIONS`, which appends with one statement, "
+                "and without the table's lock",
                 environment=PEERS,
             ),
         ),

@@ -106,7 +106,7 @@ _HEADLINES = (
         "order-postgres",
         "order",
         "a workflow of three steps, journal in PostgreSQL",
-        {"DBOS, order": "DBOS"},
+        {"DBOS, order": "DBOS", "absurd, order": "absurd"},
     ),
     _Headline(
         "w1", "transaction", "a transaction over two stores in memory, journal in a file", {}
