@@ -98,7 +98,7 @@ LARGE_THINGS = (
     Large("parked steps", (1_000, 10_000)),
     Large("MiB of a value", (5, 50)),
 )
-# The limit on the bystander's p99 latency.
+# The limit on the bystander's longest wait.
 BYSTANDER_MS_MAX = 10
 
 
@@ -166,11 +166,12 @@ def held_up(rows: list[Row]) -> list[str]:
             named += [
                 f"**Failed** at {point:,} {large.name}: {why}" for why in dict.fromkeys(failed)
             ]
-            waits = [row["p99_us"] / 1_000 for row in own if "failed" not in row]
+            # The bystander makes so few calls that a percentile would hide a single stall.
+            waits = [row["greatest_us"] / 1_000 for row in own if "failed" not in row]
             if waits and figure_of(waits).median > BYSTANDER_MS_MAX:
                 wait = f"{figure_of(waits).median:,.1f} ms"
                 during = f'while the workload "{large.name}" runs at size {point:,}'
-                named.append(f"**Other callers wait** {wait} (p99) {during}.")
+                named.append(f"**Other callers wait** up to {wait} {during}.")
     return named
 
 
