@@ -133,15 +133,16 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
                 raise
             warn(f"the cluster keeps the decisions of the removed coordinations: {error}")
     with open_journal(journal) as reader:
-        given_back = 0
+        removed_count = given_back = 0
         if not arguments.dry_run:
-            _remove(reader, age, arguments.batch, began)
+            removed_count = _remove(reader, age, arguments.batch, began)
             if (storage := Storage.at(journal)) is not None:
                 storage.remove_replaced(age)
             kept = reader.count_ended(age + time.monotonic() - began, True)
             given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
-        return _Removal(max(0, old - kept), kept, notes, reader.status(), given_back)
+        # A running service may have written further end records since `old` was counted.
+        return _Removal(max(removed_count, old - kept), kept, notes, reader.status(), given_back)
 
 
 def _for_cleanup(config: CoordinationConfig | None) -> CoordinationConfig | None:
@@ -216,16 +217,20 @@ def _age(arguments: Namespace) -> float:
     return days * _DAY
 
 
-def _remove(reader: JournalReader, age: float, batch: int, began: float) -> None:
-    """Remove the coordinations without steps that were old enough when the command `began`."""
+def _remove(reader: JournalReader, age: float, batch: int, began: float) -> int:
+    """Remove the coordinations without steps that were old enough when the command `began`.
+
+    Returns their number.
+    """
     total = reader.count_ended(age, False) if sys.stderr.isatty() else 0
-    progress = Progress("removing", total)
+    progress, done = Progress("removing", total), 0
     while True:
         removed_count = reader.remove_ended(age + time.monotonic() - began, batch, False)
         progress.step(removed_count)
+        done += removed_count
         if removed_count < batch:
             progress.end()
-            return
+            return done
 
 
 def _print_space(total: int | None, free: int | None, given_back: int) -> None:
