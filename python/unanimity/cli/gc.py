@@ -117,8 +117,10 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
     journal = existing_journal(arguments.journal)
     check_paths(stores, stores)
     with open_journal(journal) as reader:
+        # In this order, an end record that arrives between the counts is included in `old`.
+        removable = reader.count_ended(age, False)
         old = reader.count_ended(age, True)
-        kept = old - reader.count_ended(age, False)
+        kept = max(0, old - removable)
         if arguments.dry_run and kept:
             kept = _count_kept(reader, age, [stores.keys()])
     config = arguments.settings
