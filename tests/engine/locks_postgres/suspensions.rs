@@ -104,6 +104,7 @@ mod long {
         assert!(Instant::now() >= until && process.lost()[0].0 == grant.lock_id, "held until then");
         proxy.open();
         process.acquire(request("r", Exclusive, "a")).unwrap();
-        assert_eq!(process.suspensions(3).len(), 3, "what is lost is not resumed");
+        let reported = process.suspensions(3);
+        assert_eq!(reported.len(), 3, "what is lost is not resumed: {reported:?}");
     }
 }

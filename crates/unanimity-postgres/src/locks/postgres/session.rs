@@ -60,7 +60,7 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
             Ok(connection) => return Some(connection),
             Err(error) => {
                 inner.connection_failed(error, None);
-                inner.step(|state| state.client.disconnect());
+                inner.disconnect();
             }
         }
         if tokio::time::timeout(delays.advance(), inner.stopping()).await.is_ok() {

@@ -268,11 +268,22 @@ impl Inner {
     fn set_session(&self, state: &mut State, session: Session) {
         state.wire.current = Some(session);
         let timeout = self.options.session_timeout;
+        // A heartbeat from before a disconnection extends the session, but resumes no locks.
+        let is_outdated = state.wire.disconnected_at.is_some_and(|at| session.local_time <= at);
+        // This leaves time for two heartbeats.
+        let overdue_at = session.local_time + timeout / 2;
         state.client.renew_session(Validity {
-            // This leaves time for two heartbeats.
-            suspend_at: session.local_time + timeout / 2,
+            suspend_at: if is_outdated { Timestamp::PAST } else { overdue_at },
             // This allows for up to 5% of clock drift between client and server.
             until: session.local_time + timeout * 19 / 20,
+        });
+    }
+
+    /// Suspends the locks until a heartbeat that is sent from now on is acknowledged.
+    pub(super) fn disconnect(&self) {
+        self.step(|state| {
+            state.wire.disconnected_at = Some(self.now());
+            state.client.disconnect();
         });
     }
 
@@ -428,6 +439,8 @@ pub(super) struct Session {
 #[derive(Default)]
 pub(super) struct Sessions {
     current: Option<Session>,
+    /// When the connection that receives notifications last failed.
+    disconnected_at: Option<Timestamp>,
     /// Lost sessions that may still have rows on the server.
     pub(super) ended: Vec<i64>,
     /// New waiters that other requesters may be waiting for.
@@ -463,5 +476,21 @@ mod tests {
         inner.begin_session(session(2));
         assert!(!inner.renew_session(session(1)));
         assert_eq!(inner.session_id(), Some(2));
+    }
+
+    #[test]
+    fn only_a_heartbeat_sent_after_a_disconnection_resumes_the_session() {
+        let server = Server::parse("postgresql://localhost/unused", "a test").unwrap();
+        let inner = Inner::new(server, PostgresLockOptions::default()).unwrap();
+        let timeout = inner.options.session_timeout;
+        let sent_at = |local_time| Session { id: 1, local_time, server_time: Timestamp(0) };
+        inner.begin_session(sent_at(inner.now()));
+        let before = inner.now();
+        inner.disconnect();
+        assert!(inner.renew_session(sent_at(before)));
+        assert_eq!(inner.tick(), Some(before + timeout * 19 / 20), "its loss is due next");
+        let after = inner.now() + Duration::from_millis(1);
+        assert!(inner.renew_session(sent_at(after)));
+        assert_eq!(inner.tick(), Some(after + timeout / 2), "its suspension is due next");
     }
 }
