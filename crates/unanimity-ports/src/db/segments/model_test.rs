@@ -147,6 +147,13 @@ struct World {
 
 impl World {
     fn open(&self) -> Result<SegmentLog, LogError> {
+        match self.try_open() {
+            Err(LogError::Damaged(damage)) => panic!("acknowledged records were lost: {damage}"),
+            opened => opened,
+        }
+    }
+
+    fn try_open(&self) -> Result<SegmentLog, LogError> {
         let after = || Ok::<_, LogError>(self.model.compacted);
         let mut log =
             SegmentLog::open_locked(self.folder.path(), [7; 32], SIZES, Duration::ZERO, after)?;
