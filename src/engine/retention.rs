@@ -206,8 +206,8 @@ pub(crate) async fn run(core: Weak<Core>) {
 impl Coordinator {
     /// Clears coordinations that finished more than `age` ago from the stores. If `removes` is set,
     /// also removes them from the journal, unless another service has one of their stores and
-    /// remembers their steps.
-    pub fn clear_stores(&self, age: Duration, removes: bool, reply: EngineReply<()>) {
+    /// remembers their steps. Responds with the number removed.
+    pub fn clear_stores(&self, age: Duration, removes: bool, reply: EngineReply<u64>) {
         let (history, until) = (History::of(&self.core), Clock::start().now() - age);
         self.core.ports.runtime.spawn_boxed(async move {
             let removal = removes.then_some(Policy { longer: Duration::ZERO, is_on_demand: true });
@@ -335,14 +335,14 @@ impl History {
 
     /// Clears coordinations that had finished by `until` from the stores. If `policy` is set, the
     /// journal then removes those that were cleared. An error from one store does not stop the
-    /// others, and is returned at the end.
+    /// others, and is returned at the end. Otherwise returns the number removed.
     async fn clear_stores(
         &self,
         until: Timestamp,
         policy: Option<Policy>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<u64, EngineError> {
         let (mut began_until, mut seen) = (until, HashSet::new());
-        let (mut outcome, mut removal) = (Ok(()), Removal::default());
+        let (mut outcome, mut removal, mut removed) = (Ok(()), Removal::default(), 0);
         let mut decisions = self.decisions(policy.is_some_and(|it| it.is_on_demand));
         loop {
             if Core::running(&self.core).is_none() {
@@ -357,7 +357,7 @@ impl History {
             let page: Result<Vec<StoredCoordination>, JournalError> =
                 answer_of(|reply| self.journal.history(filter, reply)).await;
             let page = page?;
-            let Some(last) = page.last() else { return outcome };
+            let Some(last) = page.last() else { return outcome.map(|()| removed) };
             // The next page repeats coordinations that started at the same instant as the last one.
             began_until = if last.created_at < began_until {
                 last.created_at
@@ -376,14 +376,14 @@ impl History {
                 let requests = removable(&fresh, &cleared, until, is_on_demand, &mut removal);
                 self.free(&fresh, |it| requests.iter().any(|one| one.id == *it)).await?;
                 let age = Clock::start().now().since(until) + longer;
-                decisions.remove(&mut removal, &fresh, requests, age).await?;
+                removed += decisions.remove(&mut removal, &fresh, requests, age).await?;
                 // The journal is about to remove these, although their stores were never cleared.
                 let mut orphaned = fresh;
                 orphaned.retain(|it| !is_on_demand && had_ended(it, until - ORPHANED_RETENTION));
                 decisions.forget(&orphaned).await?;
             }
             if is_last {
-                return outcome;
+                return outcome.map(|()| removed);
             }
             seen = page.iter().map(|stored| stored.request.id.clone()).collect();
         }

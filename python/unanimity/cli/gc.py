@@ -117,34 +117,33 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
     journal = existing_journal(arguments.journal)
     check_paths(stores, stores)
     with open_journal(journal) as reader:
-        # In this order, an end record that arrives between the counts is included in `old`.
-        removable = reader.count_ended(age, False)
+        # In this order, an end record that arrives between the counts cannot hide one with steps.
+        without_steps = reader.count_ended(age, False)
         old = reader.count_ended(age, True)
-        kept = max(0, old - removable)
-        if arguments.dry_run and kept:
-            kept = _count_kept(reader, age, [stores.keys()])
-    config = arguments.settings
+        has_steps = old > without_steps
+        if arguments.dry_run:
+            kept = _count_kept(reader, age, [stores.keys()]) if has_steps else 0
+            notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
+            return _Removal(max(0, old - kept), kept, notes, reader.status())
+    config, removed_count = arguments.settings, 0
     has_decisions = old > 0 and config is not None and has_cluster(config)
-    if (stores or kept or has_decisions) and not arguments.dry_run:
+    if stores or has_steps or has_decisions:
         try:
-            call_service(
+            removed_count = call_service(
                 journal, stores, _for_cleanup(config), lambda it: Internals(it).remove_finished(age)
             )
         except (ConfigError, ConsensusError) as error:
-            if stores or kept:
+            if stores or has_steps:
                 raise
             warn(f"the cluster keeps the decisions of the removed coordinations: {error}")
     with open_journal(journal) as reader:
-        removed_count = given_back = 0
-        if not arguments.dry_run:
-            removed_count = _remove(reader, age, arguments.batch, began)
-            if (storage := Storage.at(journal)) is not None:
-                storage.remove_replaced(age)
-            kept = reader.count_ended(age + time.monotonic() - began, True)
-            given_back = reader.shrink() if arguments.shrink else 0
+        removed_count += _remove(reader, age, arguments.batch, began)
+        if (storage := Storage.at(journal)) is not None:
+            storage.remove_replaced(age)
+        kept = reader.count_ended(age + time.monotonic() - began, True)
+        given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
-        # A running service may have written further end records since `old` was counted.
-        return _Removal(max(removed_count, old - kept), kept, notes, reader.status(), given_back)
+        return _Removal(removed_count, kept, notes, reader.status(), given_back)
 
 
 def _for_cleanup(config: CoordinationConfig | None) -> CoordinationConfig | None:
@@ -162,15 +161,19 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
     services = all_in_cluster(arguments.journal, arguments)
     reader = services[0]
     old = reader.count_ended(age, True)
+    counts: list[int | None] = []
     if arguments.dry_run:
         stores = [{row["store"] for row in service.stores()} for service in services]
         kept = _count_kept(reader, age, stores)
     else:
         for service in services:
-            service.work("remove_old", age=age + time.monotonic() - began)
+            counts.append(service.work("remove_old", age=age + time.monotonic() - began))
         kept = reader.count_ended(age + time.monotonic() - began, True)
     notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
-    return _Removal(max(0, old - kept), kept, notes, reader.status())
+    # A service of version 0.4.0 or earlier does not report how many it has removed.
+    is_estimate = arguments.dry_run or None in counts
+    removed_count = max(0, old - kept) if is_estimate else sum(filter(None, counts))
+    return _Removal(removed_count, kept, notes, reader.status())
 
 
 def _count_notes(reader: Reader, age: float) -> int:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import itertools
 import json
 import sqlite3
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,9 @@ from unanimity import (
     Participant,
     RaftConsensusService,
 )
+from unanimity.cli import gc, main
+from unanimity.cli.journal import open_journal
+from unanimity.cli.services import all_in_cluster
 from unanimity.stores import FileStore, SqliteStore
 
 KINDS = sized(gate=("file", "postgres"), long=("file", "postgres", "cluster"))
@@ -214,3 +218,51 @@ def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresC
             assert expected[0] == int(question[-1]), (question, expected)
         for kind in KINDS[1:]:
             assert answers[kind][question] == expected, (kind, question)
+
+
+@pytest.mark.parametrize("has_stores", [False, True], ids=["no stores", "stores"])
+@pytest.mark.parametrize("reads_before", [1, 2])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_gc_reports_what_it_removes_while_more_work_finishes(
+    kind, reads_before, has_stores, tmp_path, postgres, monkeypatch, capsys
+):
+    world, loop = World(kind, tmp_path / kind, postgres), asyncio.get_running_loop()
+
+    async def check(service):
+        async def commit(id):
+            async with service.transaction(id) as tx:
+                tx.add("files", "put", key=id, value="text")
+            await asyncio.to_thread(wait_until_recorded, *world.place)
+
+        reads = itertools.count(1)
+
+        class Reader:
+            """Lets a transaction finish after one of the command's counts."""
+
+            def __init__(self, reader):
+                self._reader = reader
+
+            def __getattr__(self, name):
+                return getattr(self._reader, name)
+
+            def count_ended(self, *arguments):
+                count = self._reader.count_ended(*arguments)
+                if next(reads) == reads_before:
+                    asyncio.run_coroutine_threadsafe(commit("late"), loop).result()
+                return count
+
+        @contextmanager
+        def opened(path):
+            with open_journal(path) as reader:
+                yield Reader(reader)
+
+        monkeypatch.setattr(gc, "open_journal", opened)
+        monkeypatch.setattr(gc, "all_in_cluster", lambda *it: [*map(Reader, all_in_cluster(*it))])
+        await commit("early")
+        words = ["gc", "--older-than", "0s", *world.place, *(world.stores if has_stores else ())]
+        assert await asyncio.to_thread(main, [*words, "--json"]) == 0
+        removed = json.loads(capsys.readouterr().out)["removed"]
+        left = [row["coordination_id"] for row in (await world.ask("list"))[1]]
+        assert (removed, left) in [(1, ["late"]), (2, [])]
+
+    await world.serve(check)

@@ -19,12 +19,10 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     FileStore,
-    MemoryStore,
     SqliteStore,
     TransactionAborted,
     durable,
 )
-from unanimity.cli import gc, main
 from unanimity.stores import MySqlStore, PostgresStore, RedisStore
 from waiting import until
 
@@ -577,20 +575,3 @@ async def test_no_orphan_is_rolled_back_within_a_lease_after_a_reconnect():
             late.staged["decided-elsewhere"] = {}
             await until(lambda: "decided-elsewhere" not in late.staged)
             assert time.monotonic() - began >= 10
-
-
-def test_gc_counts_a_coordination_whose_end_is_recorded_while_it_runs(site, monkeypatch, capsys):
-    async def commit(*ids):
-        async with site.service({"shop": MemoryStore()}) as service:
-            for id in ids:
-                async with service.transaction(id) as tx:
-                    tx.on("shop").put(id, 1)
-
-    def remove_late(reader, age, batch, began, remove=gc._remove):
-        asyncio.run(commit("late"))
-        return remove(reader, age, batch, time.monotonic())
-
-    asyncio.run(commit())
-    monkeypatch.setattr(gc, "_remove", remove_late)
-    assert main(["gc", "--older-than", "0s", "--journal", site.journal, "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["removed"] == 1

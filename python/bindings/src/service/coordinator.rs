@@ -402,7 +402,7 @@ impl Coordinator {
     }
 
     /// Asks the stores to forget coordinations that finished more than `age` seconds ago. If
-    /// `removes` is set, also removes them from the journal.
+    /// `removes` is set, also removes them from the journal. The result is the number removed.
     #[pyo3(signature = (age, future, removes = false))]
     fn clear_stores(
         &self,
@@ -412,7 +412,7 @@ impl Coordinator {
         removes: bool,
     ) -> PyResult<()> {
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        self.engine.ask(py, future, none, |engine, reply| engine.clear_stores(age, removes, reply))
+        self.engine.ask(py, future, plain, |engine, reply| engine.clear_stores(age, removes, reply))
     }
 
     fn resolve(
