@@ -107,9 +107,9 @@ class Internals:
         """Let the service start while stores are unavailable. They are attached later."""
         self._service._settings["starts_without_stores"] = True
 
-    def hide_retention(self) -> None:
-        """Keep the service from telling the others how long it keeps finished coordinations."""
-        self._service._settings["announces_retention"] = False
+    def disable_retention(self) -> None:
+        """Keep all finished coordinations, without telling the other services to do the same."""
+        self._service._settings.update(finished_days=None, announces_retention=False)
 
     # ---- state and parts ----
 

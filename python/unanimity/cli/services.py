@@ -124,7 +124,8 @@ def call_service(
 
     async def run() -> _Answer:
         service = CoordinationService(stores, journal=journal, config=config, **options)
-        Internals(service).hide_retention()
+        # A command removes only what it is asked to, and reports it.
+        Internals(service).disable_retention()
         async with service, advising_on_locks(service) if takes_locks else nullcontext():
             return await call(service)
 

@@ -7,6 +7,7 @@ import json
 import sqlite3
 import subprocess
 import sys
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -151,6 +152,27 @@ def test_a_command_does_not_tell_the_services_to_keep_everything(tmp_path) -> No
 
     call_service(journal, {}, config, lambda _: until(notes))
     assert "retention longer" not in notes()
+
+
+def test_a_command_does_not_remove_what_its_configuration_no_longer_keeps(tmp_path) -> None:
+    journal = str(tmp_path / "j.db")
+    config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
+
+    def last_round():
+        with closing(sqlite3.connect(journal, timeout=60)) as db:
+            found = db.execute("SELECT value FROM journal_meta WHERE key LIKE 'retention %'")
+            return max((json.loads(note)["at"] / 1e6 for (note,) in found), default=0)
+
+    async def history(service):
+        async with service.transaction("old") as tx:
+            tx.on("notes").put("key", 1)
+        await until(lambda: _is_idle(service))
+        # Several times its retention, and the two further intervals that the journal adds.
+        expired_at = time.time() + 1
+        await until(lambda: last_round() > expired_at)
+        return [it.coordination_id for it in await service.history()]
+
+    assert call_service(journal, {"notes": MemoryStore()}, config, history) == ["old"]
 
 
 async def _is_idle(service) -> bool:

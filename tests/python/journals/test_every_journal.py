@@ -222,11 +222,12 @@ def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresC
 
 @pytest.mark.parametrize("has_stores", [False, True], ids=["no stores", "stores"])
 @pytest.mark.parametrize("reads_before", [1, 2])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [*KINDS, *sized(gate=[], long=["old cluster"])])
 async def test_gc_reports_what_it_removes_while_more_work_finishes(
     kind, reads_before, has_stores, tmp_path, postgres, monkeypatch, capsys
 ):
-    world, loop = World(kind, tmp_path / kind, postgres), asyncio.get_running_loop()
+    world = World(kind.removeprefix("old "), tmp_path / "world", postgres)
+    loop = asyncio.get_running_loop()
 
     async def check(service):
         async def commit(id):
@@ -250,6 +251,11 @@ async def test_gc_reports_what_it_removes_while_more_work_finishes(
                 if next(reads) == reads_before:
                     asyncio.run_coroutine_threadsafe(commit("late"), loop).result()
                 return count
+
+            def work(self, *arguments, **options):
+                count = self._reader.work(*arguments, **options)
+                # Up to version 0.4.0, a service returns no count.
+                return None if kind == "old cluster" else count
 
         @contextmanager
         def opened(path):
