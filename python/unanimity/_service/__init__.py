@@ -30,6 +30,7 @@ from .._coordination.protection.recovery import Recovery, resolve
 from .._coordination.protection.storage import ID_PREFIX, Storage, read_replaced
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
+from .._coordination.shutdown import Shutdown
 from .._coordination.transactions.block import Transaction
 from .._exceptions import ConfigError, InvalidRequest
 from .._governance.service import AuditedService
@@ -843,6 +844,11 @@ class CoordinationService(AuditedService, ICoordinationService):
             self._block_recovery = Recovery(self, storage)
             self._gate = self._block_recovery.gate
             self._restoring = self._block_recovery.start(started)
+
+    def _begin_shutdown(self, loop: asyncio.AbstractEventLoop, timeout: float | None) -> Shutdown:
+        if self._block_recovery is not None:
+            self._block_recovery.stop()
+        return super()._begin_shutdown(loop, timeout)
 
 
 def _accept_stores(

@@ -1,10 +1,12 @@
 """A protected block is restored exactly when its code has ended without success."""
 
 import asyncio
+import gc
 import shutil
 import sqlite3
 import sys
 import threading
+import weakref
 from contextlib import closing
 from pathlib import Path
 
@@ -378,3 +380,12 @@ async def test_only_the_keyword_shows_that_keys_are_not_reused(column):
         with pytest.raises(InvalidRequest, match="AUTOINCREMENT"):
             async with service.protect("ann", rows.part("facts", where={"who": "ann"})):
                 pass
+
+
+async def test_no_timer_keeps_the_gate_of_a_closed_service():
+    config = {"recovery": {"recovery_interval_seconds": 3_600}}
+    async with CoordinationService({"files": FileStore("files")}, config=config) as service:
+        gate = weakref.ref(Internals(service).gate)
+    del service
+    gc.collect()
+    assert gate() is None

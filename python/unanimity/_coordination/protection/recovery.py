@@ -47,11 +47,19 @@ class Recovery:
         self._service = ref(service)
         self._interval = service._service_config.recovery.recovery_interval_seconds
         self._sightings: dict[str, int] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_stopped = False
 
     def start(self, started: asyncio.Future[None]) -> asyncio.Future[None] | None:
         """Begin when the engine has started. Returns the first pass, if it has any work."""
         self._started = started
         return Context().run(self._tick, True)
+
+    def stop(self) -> None:
+        """Cancel the next pass, whose timer would keep the gate in memory."""
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _tick(self, is_first: bool = False) -> asyncio.Future[None] | None:
         service = self._service()
@@ -68,8 +76,9 @@ class Recovery:
         return None
 
     def _schedule(self) -> None:
-        if self._interval:
-            self._started.get_loop().call_later(self._interval, self._tick, context=Context())
+        if self._interval and not self._is_stopped:
+            loop = self._started.get_loop()
+            self._timer = loop.call_later(self._interval, self._tick, context=Context())
 
     async def _pass(self, service: ServiceCore, is_first: bool) -> None:
         IS_RESTORING.set(True)
