@@ -88,10 +88,13 @@ class Fleet:
         env = os.environ | {"FLEET": json.dumps(settings | stores), "PYTHONPATH": python_path()}
         return {"cwd": self.shop.folder, "env": env, "text": True, "stdout": subprocess.PIPE}
 
-    def command(self, python: Path, *words: str) -> str:
+    def attempt(self, python: Path, *words: str) -> subprocess.CompletedProcess[str]:
         command = [python, "-m", "unanimity", *words]
         options = self._options("x") | {"stderr": subprocess.PIPE, "timeout": PATIENCE_SECONDS}
-        done = subprocess.run(command, check=False, **options)
+        return subprocess.run(command, check=False, **options)
+
+    def command(self, python: Path, *words: str) -> str:
+        done = self.attempt(python, *words)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -482,7 +485,13 @@ def confirm_repeated_commits(fleet: Fleet) -> None:
         id = row["coordination_id"]
         assert not id.startswith(("restored", *fleet.names.values())), "it began after the restore"
         print("resolving", id)
-        fleet.command(fleet.old, "resolve", id, "commit", "--reason=restored", "--config", "x.yaml")
+        # In a cluster, a command reaches only the services of the node that it is configured with.
+        for node in NODES if fleet.is_cluster else "x":
+            words = "resolve", id, "commit", "--reason=restored", "--config", f"{node}.yaml"
+            done = fleet.attempt(fleet.old, *words)
+            if "resolve it in that process" not in done.stderr:
+                break
+        assert done.returncode == 0, done.stdout + done.stderr
 
 
 def restore(fleet: Fleet) -> None:
