@@ -2,10 +2,12 @@
 
 import asyncio
 import gc
+import os
 import shutil
 import sqlite3
 import sys
 import threading
+import time
 import weakref
 from contextlib import closing
 from pathlib import Path
@@ -124,6 +126,11 @@ def test_the_command_line_restores_a_block_and_removes_the_replaced_data():
     assert "not specified" in cli("recover", "--store", "other=files:files", code=1)
     cli("recover", "--store", "files=files:files")
     assert NOTE.read_text() == "old"
+    [replaced] = Path("unanimity.db-saved").iterdir()
+    os.utime(replaced, (time.time() - 40 * 86_400,) * 2)
+    Path("c.yaml").write_text("coordination_service: {retention: {finished_days: 30}}")
+    cli("gc", "--older-than", "90d", "--config", "c.yaml", "--store", "files=files:files")
+    assert kept() == [".replaced"]
     cli("gc", "--older-than", "0s")
     assert not kept()
 

@@ -90,7 +90,9 @@ class Recovery:
             if is_first:
                 self.restored += restored
                 self._log_parked()
-            if (days := service._service_config.retention.finished_days) is not None:
+            # The engine's setting comes first, because a command disables retention there.
+            configured = service._service_config.retention.finished_days
+            if (days := service._settings.get("finished_days", configured)) is not None:
                 await in_thread(self.storage.remove_replaced, days * _DAY)
         except ServiceClosed:
             return
