@@ -3,9 +3,9 @@
 On its first run, it also searches the journal for coordinations that no process can finish, and
 reports them once.
 
-The watch is an event loop timer, so a discarded loop leaves no task behind. It holds only a weak
-reference to the service, so a discarded service is freed. Invariant: errors here are logged and
-never affect an outcome.
+The watch is an event loop timer, so a discarded loop leaves no task behind, except during a probe
+of a server. It holds only a weak reference to the service, so a discarded service is freed.
+Invariant: errors here are logged and never affect an outcome.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from .. import _engine
 from .._base.forks import cached_property
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from .history.census import Census
 
 _log = logger(ALERT_LOGGER)
+_T = TypeVar("_T")
 
 # The number of rows to convert before yielding to the event loop.
 _ROWS_PER_BATCH = 16
@@ -47,6 +48,19 @@ class Watched(NamedTuple):
     participants: Callable[[Any], Collection[str]]
     repaired: Callable[[Any, float], Awaitable[int] | None] = lambda service, seconds: None
     note_stalls: Callable[[Any], object] = lambda service: None
+
+
+class _Response(asyncio.Future[_T]):
+    """A future whose error asyncio does not log if the loop ends before its callbacks run."""
+
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        """Fail, and mark the error as retrieved."""
+        super().set_exception(exception)
+        self.exception()
+
+
+def _has_failed(gathered: asyncio.Future[Any]) -> bool:
+    return any(isinstance(it, BaseException) for it in gathered.result())
 
 
 class AlertWatch:
@@ -115,7 +129,7 @@ class AlertWatch:
         coordinator = self._coordinator()
         if self._is_stopped or coordinator is None:
             return
-        future: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        future: _Response[dict[str, Any]] = _Response()
         future.add_done_callback(self._evaluate)
         settings = self._settings
         # Younger coordinations are not counted.
@@ -147,12 +161,12 @@ class AlertWatch:
         def keep(both: asyncio.Future[Any]) -> None:
             self._is_counting = False
             # A separate rule reports the errors of the journal.
-            if not both.cancelled() and both.exception() is None:
+            if not _has_failed(both):
                 ids = [it["id"] for it in parked.result().take(_ROWS_PER_BATCH)]
                 self._runs = Census(census.result(), UNLIMITED), ids
                 self._repaired = sum(both.result()[2:])
 
-        census, parked = asyncio.Future[dict[str, Any]](), asyncio.Future[_engine.Rows]()
+        census, parked = _Response[dict[str, Any]](), _Response[_engine.Rows]()
         runs.census(["parked"], UNLIMITED, census)
         runs.list({"states": ["parked"], "limit": _ROWS_PER_BATCH}, parked)
         self._is_counting = True
@@ -160,7 +174,8 @@ class AlertWatch:
         if self._repaired or "high_failure_rate" in self._rules.firing:
             # A failure enters the window only with the next reading.
             repairs = self._read.repaired(service, self._settings.window_seconds + self._interval)
-        asyncio.gather(census, parked, *filter(None, [repairs])).add_done_callback(keep)
+        reads: list[Awaitable[Any]] = [census, parked, *filter(None, [repairs])]
+        asyncio.gather(*reads, return_exceptions=True).add_done_callback(keep)
 
     def _find_missing_stores(self, coordinator: _engine.Coordinator) -> None:
         """Report open coordinations of dead processes if this service lacks one of their stores."""
@@ -170,12 +185,11 @@ class AlertWatch:
         from .history.records import CoordinationRecord, history_filter
 
         loop = asyncio.get_running_loop()
-        rows: asyncio.Future[_engine.Rows] = loop.create_future()
-        status: asyncio.Future[dict[str, Any]] = loop.create_future()
+        rows, status = _Response[_engine.Rows](), _Response[dict[str, Any]]()
 
         def judge(both: asyncio.Future[Any]) -> None:
             # An error here is a journal error, which a separate rule reports.
-            if self._is_stopped or both.cancelled() or both.exception() is not None:
+            if self._is_stopped or _has_failed(both):
                 return
             alive = status.result()["instances_alive"]
             read(alive, [])
@@ -201,7 +215,7 @@ class AlertWatch:
                 message = found.text(**({} if journal is None else {"journal": journal}))
                 self._send(Alert("high", "A store is missing", message, details))
 
-        asyncio.gather(rows, status).add_done_callback(judge)
+        asyncio.gather(rows, status, return_exceptions=True).add_done_callback(judge)
         chosen = history_filter(None, None, None, None, _SEARCHED_MAX, only_open=True, outline=True)
         with suppress(ServiceClosed):
             coordinator.history(chosen, rows)

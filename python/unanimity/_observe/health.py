@@ -223,7 +223,11 @@ class Health:
     def _begin(self) -> asyncio.Future[None] | None:
         if not self._is_stopped and (self._probing is None or self._probing.done()):
             with suppress(ServiceClosed):
-                self._probing = Context().run(asyncio.ensure_future, self._probe(self._probes()))
+                if probes := self._probes():
+                    self._probing = Context().run(asyncio.ensure_future, self._probe(probes))
+                else:
+                    # A task would be reported as lost if the loop were discarded now.
+                    self._record(probes, [])
         return self._probing
 
     def _probes(self) -> _Probes:
@@ -248,6 +252,9 @@ class Health:
 
     async def _probe(self, probes: _Probes) -> None:
         results = await asyncio.gather(*(it() for it in probes.values()), return_exceptions=True)
+        self._record(probes, results)
+
+    def _record(self, probes: _Probes, results: list[list[Problem] | BaseException]) -> None:
         found = [it for result in results if isinstance(result, list) for it in result]
         answered = {key for key, result in zip(probes, results, strict=True) if result == []}
         with suppress(ServiceClosed):

@@ -339,6 +339,46 @@ loop.close()
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_a_loop_can_be_discarded_at_every_step_of_a_failing_reading(tmp_path: Path) -> None:
+    program = """
+import asyncio, gc, logging, sqlite3
+from contextlib import closing
+from unanimity import CoordinationService
+
+logging.getLogger("unanimity").setLevel(logging.CRITICAL + 1)
+config = {"monitoring": {"alerts": {"evaluation_interval_seconds": 0.001}}}
+
+class Loop(asyncio.SelectorEventLoop):
+    def step(self):
+        asyncio._set_running_loop(self)
+        self._run_once()
+        asyncio._set_running_loop(None)
+
+async def started(journal):
+    service = CoordinationService({}, journal=journal, config=config)
+    await service.start()
+    with closing(sqlite3.connect(journal, timeout=60)) as db:
+        tables = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite%'"
+        for (name,) in db.execute(tables).fetchall():
+            db.execute(f"ALTER TABLE {name} RENAME TO lost_{name}")
+    return service
+
+for steps in range(8):
+    loop = Loop()
+    service = loop.run_until_complete(started(f"{steps}.db"))
+    for _ in range(steps):
+        # Waits for the timer or for the engine, unless a callback is ready.
+        loop.step()
+    loop.close()
+    del service, loop
+    gc.collect()
+"""
+    warnings = ("-W", "error", "-W", "ignore:a service with")
+    command = [sys.executable, *warnings, "-c", program]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_an_unwritable_journal_alert_fires_and_resolves(tmp_path: Path) -> None:
     script = SUPPORT / "crash" / "scripts" / "full_disk_alert.py"
     command = [sys.executable, "-W", "error", str(script), str(tmp_path)]
