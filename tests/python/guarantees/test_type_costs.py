@@ -121,7 +121,8 @@ async def test_a_custom_consensus_service_decides_each_step(tmp_path):
 async def test_a_choreographed_saga_costs_little_more_with_twelve_services(server):
     settings = [{"journal": journal_dsn(server), "metrics_collector": PrometheusMetrics()}] * 12
     async with World("choreography", settings) as world:
-        await world.start()
+        # Otherwise the machine's speed decides whether an end record shares the next commit.
+        await world.start(batch_timeout_ms=60_000)
         # A service opens the bus for its first saga.
         for number, service in enumerate(world.services):
             await service.coordinate_transaction(world.request(f"w{number}", world.kind, "a", "k"))
