@@ -305,6 +305,15 @@ async def test_the_files_of_a_dead_service_stay_as_they_are(
             await Inspector(shutil.copy(journal, tmp_path / "copy.db")).history()
 
 
+async def test_several_inspectors_read_a_journal_that_no_service_has_open(tmp_path: Path) -> None:
+    async with CoordinationService({}, journal=tmp_path / "journal.db"):
+        pass
+    inspectors = [Inspector(tmp_path / "journal.db") for _ in range(4)]
+    for _ in range(25):
+        found = await asyncio.gather(*(it.list_active_coordinations() for it in inspectors))
+        assert found == [[]] * len(inspectors)
+
+
 async def test_the_status_of_a_retried_id_is_that_of_its_last_attempt(tmp_path: Path) -> None:
     votes = iter(["ABORT", "COMMIT"])
 

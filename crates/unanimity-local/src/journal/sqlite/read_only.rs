@@ -35,8 +35,9 @@ use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::workflow::census::CensusQuery;
 use crate::model::workflow::run::RunLog;
 
-/// How long to hold the tables while waiting for the log, whose holder may be waiting for them.
-const LOG_WAIT: Duration = Duration::from_millis(150);
+/// How long one attempt waits for a lock. Its holder may be waiting for a lock that the attempt
+/// holds: the log's holder for the tables, or another reader for exclusive access.
+const LOCK_WAIT: Duration = Duration::from_millis(150);
 
 /// Runs a query on tables that are brought up to date in memory.
 fn read<T>(
@@ -44,26 +45,31 @@ fn read<T>(
     options: &JournalOptions,
     answer: impl FnOnce(&Connection) -> Result<T>,
 ) -> Result<T> {
-    let brief = JournalOptions { busy_timeout: LOG_WAIT, ..options.clone() };
+    let brief = JournalOptions { busy_timeout: LOCK_WAIT, ..options.clone() };
     let began = Instant::now();
     loop {
         let mut connection = database::open_without_writing(file, options.busy_timeout)
             .map_err(StorageError::Reopen)?;
+        connection.busy_timeout(LOCK_WAIT)?;
+        let may_retry = || began.elapsed() < options.busy_timeout;
         // Rolled back when dropped.
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        match catch_up::apply_log(&transaction, file, &cluster(&transaction)?, &brief) {
-            Err(StorageError::Log(LogError::Busy)) if began.elapsed() < options.busy_timeout => {}
-            moved_to => {
-                return match moved_to?.or(log::MOVED_TO.get(&transaction)?) {
-                    Some(to) => Err(StorageError::Moved(to)),
-                    None => answer(&transaction),
-                };
-            }
+        let begun = connection.transaction_with_behavior(TransactionBehavior::Immediate);
+        match begun.map_err(StorageError::from) {
+            Err(error) if error.is_locked() && may_retry() => {}
+            Err(error) => return Err(error),
+            Ok(tables) => match catch_up::apply_log(&tables, file, &cluster(&tables)?, &brief) {
+                Err(StorageError::Log(LogError::Busy)) if may_retry() => {}
+                moved_to => {
+                    return match moved_to?.or(log::MOVED_TO.get(&tables)?) {
+                        Some(to) => Err(StorageError::Moved(to)),
+                        None => answer(&tables),
+                    };
+                }
+            },
         }
         // In exclusive mode, only closing the connection unlocks the tables.
-        drop(transaction);
         drop(connection);
-        std::thread::sleep(LOG_WAIT);
+        std::thread::sleep(LOCK_WAIT);
     }
 }
 
