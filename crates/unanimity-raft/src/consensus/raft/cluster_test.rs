@@ -3,10 +3,15 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, pending, ready};
+use openraft::raft::AppendEntriesResponse;
+
+use super::message;
 use super::node::{State, read_index};
 use super::test_kit::*;
-use super::transport::PeerAddress;
-use super::types::{Metrics, Payload, number};
+use super::transport::{Handler, PeerAddress};
+use super::types::{Metrics, Payload, Vote, number};
 use crate::base::reply::answer_of;
 use crate::cluster::{ClusterError, QuorumLost, ReplicaListener, ReplicatedLog};
 use crate::consensus::{Consensus, DecisionStatus, Proposal};
@@ -641,5 +646,39 @@ async fn a_stopped_node_does_not_become_healthy_again() {
     assert!(node.inner.set_state(State::Stopped("a test stopped it".to_owned())));
     assert!(!node.inner.set_state(State::Healthy));
     assert!(matches!(read(&node, "x").await, Err(ClusterError::Stopped { .. })));
+    cluster.close().await;
+}
+
+/// A follower that is silent, or that reports a higher vote before the leader can run again.
+struct Follower(Option<Vote>);
+
+impl Handler for Follower {
+    fn handle(&self, _: String, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        let Some(vote) = self.0 else { return pending().boxed() };
+        ready(message::Answer::Append(Ok(AppendEntriesResponse::HigherVote(vote))).encode()).boxed()
+    }
+
+    fn handle_client(&self, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        pending().boxed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_keeps_running_if_it_is_deposed_by_a_node_that_needs_a_snapshot() {
+    let cluster = Cluster::in_memory().of_three().await;
+    let id = cluster.leader().await;
+    let (leader, behind) = (cluster.node(&id), cluster.others(&id)[0]);
+    decided(leader, "before", Commit).await.unwrap();
+    level(cluster.node(behind), leader).await;
+    // An append hangs, a heartbeat waits behind it, and the entries are purged when it fails.
+    cluster.net.replace(behind, Arc::new(Follower(None)));
+    decided(leader, "missed", Commit).await.unwrap();
+    let last = *leader.inner.applied.index().borrow();
+    leader.inner.raft.trigger().snapshot().await.unwrap();
+    let term = wait(leader, |m| m.snapshot.is_some_and(|it| it.index >= last)).await.current_term;
+    leader.inner.raft.trigger().purge_log(last).await.unwrap();
+    cluster.net.replace(behind, Arc::new(Follower(Some(Vote::new(term + 1, number(behind))))));
+    let ended = wait(leader, |m| m.current_term > term || m.running_state.is_err()).await;
+    assert_eq!(ended.running_state, Ok(()));
     cluster.close().await;
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use openraft::error::{
@@ -26,7 +26,7 @@ use super::archive::ArchiveRows;
 use super::incarnation::Incarnation;
 use super::large_appends::LargeAppends;
 use super::message::{Answer, Request, Route};
-use super::node::FirstContacts;
+use super::node::{FirstContacts, Inner};
 use super::state_machine::{Applied, needs_archive, pack_complete, run_blocking};
 use super::transport::{PeerAddress, Transport, TransportError};
 use super::types::{Member, Number, Snapshot, Types, Vote, number};
@@ -50,6 +50,8 @@ pub(super) struct Peers {
     retry_pause: Duration,
     /// This node's state, whose archive supplies rows to other nodes.
     applied: Arc<Applied>,
+    /// This node, once it has started.
+    pub(super) node: Arc<OnceLock<Weak<Inner>>>,
 }
 
 impl Peers {
@@ -61,9 +63,18 @@ impl Peers {
         applied: Arc<Applied>,
     ) -> Self {
         let configured = nodes.iter().map(|node| (number(&node.id), node.clone())).collect();
-        let (configured, failures) = (Arc::new(configured), Arc::default());
+        let (configured, failures, node) = (Arc::new(configured), Arc::default(), Arc::default());
         let first_contacts = Arc::new(first_contacts);
-        Self { transport, incarnation, first_contacts, configured, failures, retry_pause, applied }
+        Self {
+            transport,
+            incarnation,
+            first_contacts,
+            configured,
+            failures,
+            retry_pause,
+            applied,
+            node,
+        }
     }
 
     pub(super) fn address_of(
@@ -308,7 +319,15 @@ impl RaftNetwork<Types> for Peer {
     {
         let link = &self.link;
         let send = |rpc, timeout| Arc::clone(link).append(rpc, timeout);
-        self.large.append(rpc, option.hard_ttl(), send).await
+        let response = self.large.append(rpc, option.hard_ttl(), send).await?;
+        // This response ends openraft's replication task. If that task's report of an earlier
+        // failure were still unread, openraft could then ask it for a snapshot, and stop the node.
+        if matches!(response, AppendEntriesResponse::HigherVote(_))
+            && let Some(node) = link.peers.node.get().and_then(Weak::upgrade)
+        {
+            node.reports_handled().await;
+        }
+        Ok(response)
     }
 
     async fn install_snapshot(

@@ -51,6 +51,11 @@ impl Net {
         self.cut.lock().unwrap().extend(pairs.map(|other| (node.to_owned(), other)));
     }
 
+    /// Lets `handler` respond in the place of a node.
+    pub(super) fn replace(&self, node: &str, handler: Arc<dyn Handler>) {
+        self.handlers.lock().unwrap().insert(node.to_owned(), handler);
+    }
+
     pub(super) fn heal(&self) {
         self.cut.lock().unwrap().clear();
     }

@@ -182,6 +182,19 @@ impl Inner {
         }
     }
 
+    /// Waits until openraft has handled what its tasks have reported so far, or has stopped.
+    pub(super) async fn reports_handled(&self) {
+        let mut metrics = self.raft.metrics();
+        let in_this_turn = self.raft.with_raft_state(move |_| {
+            metrics.mark_unchanged();
+            metrics
+        });
+        // Each turn of openraft's loop handles calls, then reports, and then publishes metrics.
+        if let Ok(mut metrics) = in_this_turn.await {
+            let _ = metrics.changed().await;
+        }
+    }
+
     pub(super) fn leader(&self) -> Option<(Number, PeerAddress)> {
         let server = self.raft.server_metrics();
         let server = server.borrow();
@@ -336,6 +349,7 @@ impl RaftNode {
             is_leaving: AtomicBool::new(false),
             retirement: port::Retirement::default(),
         });
+        inner.peers.node.get_or_init(|| Arc::downgrade(&inner));
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
             spawn_boxed(inner.clone().until_ended(elections::run(inner.clone()))),
