@@ -314,6 +314,21 @@ async def test_several_inspectors_read_a_journal_that_no_service_has_open(tmp_pa
         assert found == [[]] * len(inspectors)
 
 
+async def test_a_service_restarts_while_several_inspectors_read(tmp_path: Path) -> None:
+    async def restart(count):
+        for _ in range(count):
+            async with CoordinationService({}, journal=tmp_path / "journal.db"):
+                pass
+
+    async def read(inspector):
+        while not restarting.done():
+            assert await inspector.list_active_coordinations() == []
+
+    await restart(1)
+    restarting = asyncio.ensure_future(restart(15))
+    await asyncio.gather(restarting, *(read(Inspector(tmp_path / "journal.db")) for _ in range(3)))
+
+
 async def test_the_status_of_a_retried_id_is_that_of_its_last_attempt(tmp_path: Path) -> None:
     votes = iter(["ABORT", "COMMIT"])
 

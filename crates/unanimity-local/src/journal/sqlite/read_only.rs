@@ -70,6 +70,10 @@ fn read<T>(
         // In exclusive mode, only closing the connection unlocks the tables.
         drop(connection);
         std::thread::sleep(LOCK_WAIT);
+        // Otherwise several readers could take turns at keeping the tables from the log's holder.
+        // The next attempt reports any error.
+        let patience = options.busy_timeout.saturating_sub(began.elapsed());
+        let _ = SegmentLog::wait_for_lock(&beside(file, LOG_FOLDER), patience);
     }
 }
 

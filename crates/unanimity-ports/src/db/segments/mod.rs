@@ -135,6 +135,14 @@ impl SegmentLog {
         Self::new(folder, tag, sizes, lock, (segment, SpareSegments::new(folder))).map(Some)
     }
 
+    /// Waits until no process holds the lock of the log in `folder`, if there is a log.
+    pub fn wait_for_lock(folder: &Path, patience: Duration) -> Result<(), LogError> {
+        if Self::first(folder).is_none() {
+            return Ok(());
+        }
+        FolderLock::open(&folder.join("lock"))?.acquire(patience)
+    }
+
     /// Like [`Self::open_to_read`], but does not take the lock. Used when the log's owner cannot
     /// release it.
     pub fn open_unlocked(
