@@ -3,9 +3,9 @@
 On its first run, it also searches the journal for coordinations that no process can finish, and
 reports them once.
 
-The watch is an event loop timer, so a discarded loop leaves no task behind, except during a probe
-of a server. It holds only a weak reference to the service, so a discarded service is freed.
-Invariant: errors here are logged and never affect an outcome.
+The watch is an event loop timer, so a loop that is discarded between readings leaves no task
+behind. It holds only a weak reference to the service, so a discarded service is freed. Invariant:
+errors here are logged and never affect an outcome.
 """
 
 from __future__ import annotations
