@@ -87,7 +87,7 @@ impl HandshakeError {
             Self::Io(error) => error.to_string(),
             Self::Refused => {
                 "the node rejected this connection; see that node's log for the reason (a \
-                 mismatched cluster, secret, certificate or release)"
+                 mismatched cluster, secret or certificate)"
                     .to_owned()
             }
             Self::Rejected(Rejection::Malformed(reason)) => reason.to_owned(),
@@ -244,7 +244,8 @@ async fn connect(
     tcp.write_all(&opening).await?;
     match tcp.read_u8().await? {
         hello::ACCEPTED => {}
-        hello::REFUSED => return Err(HandshakeError::Refused),
+        hello::MISMATCHED => return Err(HandshakeError::Refused),
+        hello::REFUSED => return untrusted(hello::OTHER_GENERATION),
         _ => {
             return Err(
                 Rejection::Malformed("the server at this address is not a unanimity node").into()
@@ -294,7 +295,7 @@ pub(super) async fn accept(
     tcp.read_exact(&mut opening).await?;
     let credentials = own.credentials.latest();
     if let Err(rejection) = hello::check_opening(opening, credentials.kind()) {
-        let _ = tcp.write_all(&[hello::REFUSED]).await;
+        let _ = tcp.write_all(&[hello::rejection_of(opening)]).await;
         return Err(rejection.into());
     }
     tcp.write_all(&[hello::ACCEPTED]).await?;

@@ -11,7 +11,7 @@
 //!                                   <-         welcome: id, cluster, limit, proof; or rejected
 //! ```
 //!
-//! Invariant: a rejected caller learns only that it was rejected.
+//! Invariant: a rejected caller learns only that it was rejected, and whether for its version.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -20,15 +20,22 @@ use crate::model::ids::ID_CHARACTERS_MAX;
 
 /// The first bytes that a caller sends.
 const MAGIC: [u8; 4] = *b"unan";
-/// The wire format version.
-pub(super) const VERSION: u16 = 1;
+/// The wire format version. It rises with the generation.
+pub(super) const VERSION: u16 = 2;
 pub(super) const OPENING_BYTES: usize = 8;
 pub(super) const HANDSHAKE_BYTES_MAX: usize = 4 * 1024;
 
 /// The response to a valid opening.
 pub(super) const ACCEPTED: u8 = 1;
-/// The response to a rejected caller.
+/// The response to a rejected caller. Every release responds so to the opening of another version.
 pub(super) const REFUSED: u8 = 0;
+/// The response to an opening of this version that is rejected.
+pub(super) const MISMATCHED: u8 = 2;
+
+/// Why two sides with different versions reject each other.
+pub(in crate::consensus::raft) const OTHER_GENERATION: &str = "it runs an older or newer release \
+    of unanimity, which cannot share a cluster with this one; stop all nodes and clients of the \
+    older release, upgrade them, and then start them. See docs/operate/upgrade.md";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SecurityKind {
@@ -62,6 +69,11 @@ pub(super) enum Rejection {
     Untrusted(String),
 }
 
+/// The response to an opening that [`check_opening`] has rejected.
+pub(super) fn rejection_of(rejected: [u8; OPENING_BYTES]) -> u8 {
+    if rejected[..6] == opening(SecurityKind::Open)[..6] { MISMATCHED } else { REFUSED }
+}
+
 /// Checks a caller's opening.
 pub(super) fn check_opening(
     opening: [u8; OPENING_BYTES],
@@ -73,8 +85,8 @@ pub(super) fn check_opening(
     let version = u16::from_le_bytes([opening[4], opening[5]]);
     if version != VERSION {
         return Err(Rejection::Untrusted(format!(
-            "the caller uses protocol version {version}, but this node uses {VERSION}; run the \
-             same release everywhere"
+            "the caller uses protocol version {version}, but this node uses {VERSION}: \
+             {OTHER_GENERATION}"
         )));
     }
     if opening[6] != own as u8 {
