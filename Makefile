@@ -10,7 +10,6 @@ BENCH_VENV := $(CURDIR)/target/bench-venv
 PEERS_VENV := $(CURDIR)/target/bench-peers-venv
 AGENTS_VENV := $(CURDIR)/target/agents-venv
 CLIENTS_VENV := $(CURDIR)/target/clients-venv
-LIBRARIES_VENV := $(CURDIR)/target/libraries-venv
 NEWEST_VENV := $(CURDIR)/target/newest-venv
 EXAMPLE_VENV := $(CURDIR)/target/example-venv
 SITE_VENV := $(CURDIR)/target/site-venv
@@ -183,7 +182,7 @@ long-browsers: $(VENV)/browsers-ready
 long-faults long-torture:
 	UNANIMITY_FAULT_SECONDS=$(or $(SECONDS),$(if $(ALL),60,30)) $(BIN)/pytest --part=$(@:long-%=%)
 
-long-clients: $(CLIENTS_VENV)/ready $(LIBRARIES_VENV)/ready $(AGENTS_VENV)/ready
+long-clients: $(CLIENTS_VENV)/ready $(AGENTS_VENV)/ready
 	$(CLIENTS_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients
 
 # The newest releases of the libraries whose private names we use, even beyond the supported ones.
@@ -412,10 +411,8 @@ $(CLIENTS_VENV)/ready: requirements-clients.txt examples/requirements.txt requir
 	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(CLIENTS_VENV)/lib/python3*/site-packages/
 	touch $@
 
-# Libraries that tests kill in protected blocks, and monitoring agents. Their dependencies stay apart from the clients'.
-$(LIBRARIES_VENV)/ready: tests/python/protection/requirements.txt
-$(AGENTS_VENV)/ready: tests/python/frameworks/agents.txt
-$(LIBRARIES_VENV)/ready $(AGENTS_VENV)/ready: $(VENV)/ready
+# Monitoring agents. Their dependencies stay apart from the clients'.
+$(AGENTS_VENV)/ready: tests/python/frameworks/agents.txt $(VENV)/ready
 	$(PYTHON) -m venv $(@D)
 	$(BIN)/uv pip install --quiet --python $(@D)/bin/python -r $(filter %.txt,$^) || \
 		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -r $(filter %.txt,$^)

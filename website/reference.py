@@ -85,8 +85,7 @@ PAGES = (
         _names(
             "unanimity.stores",
             "MemoryStore FileStore SqliteStore PostgresStore MySqlStore RedisStore RedisDurability "
-            "QdrantStore ChromaStore LanceStore Match S3Store FalkorStore LadybugStore Operations "
-            "Part",
+            "QdrantStore ChromaStore LanceStore Match S3Store FalkorStore LadybugStore Operations ",
         )
         + _names("unanimity.staged", "StagedStore")
         + _names("unanimity.http_store", "HttpStore StoreApp store_app")

@@ -44,7 +44,6 @@ from ._stores.operations import (
     RedisOperations,
     SqlOperations,
 )
-from ._stores.part import Part
 from ._stores.sql.pgvector import Distance, nearest_rows
 from ._stores.sql.row_reads import ReadsRows, RowSnapshot
 from ._stores.vectors import Match
@@ -69,7 +68,6 @@ __all__ = [
     "MemoryStore",
     "MySqlStore",
     "Operations",
-    "Part",
     "PostgresStore",
     "QdrantStore",
     "RedisDurability",
@@ -494,39 +492,8 @@ class FileStore(NativeStore):
         """
         return pages_of(keys_of_folder(self._path, prefix))
 
-    def part(self, folder: str | os.PathLike[str] = "") -> Part:
-        """Select a folder to pass to `CoordinationService.protect`.
 
-        `protect` saves the folder's files, and restores them if the code in its `with` block fails.
-        `folder` is relative to the store's root. By default, all of the store's files are selected.
-        """
-        return Part(self, folder=os.fspath(folder))
-
-
-class _OffersRows:
-    def part(
-        self,
-        table: str,
-        *,
-        key: str | Sequence[str] | None = None,
-        where: Mapping[str, Any] | None = None,
-    ) -> Part:
-        """Select rows of a table to pass to `CoordinationService.protect`.
-
-        `protect` saves a copy of the selected rows, and restores them if the code in its `with`
-        block fails.
-
-        Args:
-            table: The name of the table, which must already exist.
-            key: The columns that identify a row. They must have a unique index. The default is the
-                primary key.
-            where: Selects rows by their values. Give one value or a list of values for a column, as
-                in `{"owner": "ann", "year": [2030, 2031]}`.
-        """
-        return Part(self, table=table, key=key, where={} if where is None else where)
-
-
-class SqliteStore(SqlStore, _OffersRows):
+class SqliteStore(SqlStore):
     """An SQL store backed by a SQLite file. Statements use `?` placeholders.
 
     Args:
@@ -584,7 +551,7 @@ class SqliteStore(SqlStore, _OffersRows):
         self.last_resource = last_resource
 
 
-class PostgresStore(SqlStore, _OffersRows):
+class PostgresStore(SqlStore):
     """An SQL store backed by a PostgreSQL database. Statements use `$1` placeholders.
 
     The store prepares its changes with PREPARE TRANSACTION. If it is the last resource (see

@@ -1,4 +1,4 @@
-"""Waits for the requests of lock blocks, both in their own process and in the next holder's.
+"""Submits the requests of lock blocks, and waits for them in their process and the next holder's.
 
 The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
 """
@@ -6,16 +6,28 @@ The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._backends.locks.block_locks import DELIVERY_SECONDS, LentLock, is_called_under
+from .._backends.locks.block_locks import (
+    DELIVERY_SECONDS,
+    LentLock,
+    annotated,
+    cover,
+    covering,
+    has_origin,
+    is_called_under,
+    lent_to,
+    locks_to_confirm,
+    problem_with,
+    submitting,
+)
 from .._backends.locks.native import NativeLockManager
-from .._base.contexts import contextmanager
+from .._base.contexts import asynccontextmanager, contextmanager
 from .._base.formatting import enum_value, normalized_level
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
@@ -31,7 +43,7 @@ from .._types import (
     Outcome,
     TransactionState,
 )
-from .lock_holders import details_of
+from .lock_holders import details_of, holds_in, showing_wait
 from .transactions.retry_loop import Backoff, retry
 
 if TYPE_CHECKING:
@@ -50,9 +62,81 @@ _DELIVERING = "unanimity.delivering/"
 # How long the release of a lock may take after those attempts.
 _RELEASE_SECONDS = 2.0
 _PRUNE_MIN = 64
+_Submitted = TypeVar("_Submitted")
+_Submit = Callable[[Any, CoordinationRequest, Any], _Submitted]
 
 
-def uncover_later(
+class Origin:
+    """A caller that holds no lock, and is not a projection."""
+
+    def submit(
+        self, submit: _Submit[_Submitted], engine: Any, request: CoordinationRequest, decider: Any
+    ) -> _Submitted:
+        """Call `submit` with the other arguments."""
+        return submit(engine, request, decider)
+
+    def result(self, future: asyncio.Future[CoordinationResult]) -> Awaitable[CoordinationResult]:
+        """Wait for the result of the submitted request."""
+        return future
+
+
+class _Holder(Origin):
+    """A caller whose locks must outlast the request, which names them."""
+
+    def __init__(self, service: ServiceCore, locks: set[LentLock]) -> None:
+        self._service, self._locks = service, locks
+        self.ending: Future[None] | None = cover(locks)
+        """Keeps the locks. It is None once the submitted request has taken it over."""
+        self.request: CoordinationRequest
+
+    def submit(
+        self, submit: _Submit[_Submitted], engine: Any, request: CoordinationRequest, decider: Any
+    ) -> _Submitted:
+        with submitting():
+            return submit(engine, self.request, decider)
+
+    async def result(self, future: asyncio.Future[CoordinationResult]) -> CoordinationResult:
+        ending, self.ending = self.ending, None
+        try:
+            with showing_wait(self._service, self.request.coordination_id, is_submitted=True):
+                return await (future if ending is None else asyncio.shield(future))
+        finally:
+            if ending is not None:
+                _uncover_later(self._service, self.request, future, self._locks, ending)
+
+
+_PLAIN: AbstractAsyncContextManager[Origin] = nullcontext(Origin())
+
+
+def origin_of(
+    service: ServiceCore, request: CoordinationRequest
+) -> AbstractAsyncContextManager[Origin]:
+    """Return the caller's origin. The request borrows its locks for the `async with` block."""
+    holds = holds_in(service)
+    if has_origin() or (holds and any(it.requester != request.coordination_id for it in holds)):
+        return _as_holder(service, request)
+    return _PLAIN
+
+
+@asynccontextmanager
+async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> AsyncIterator[Origin]:
+    manager = service._manager()
+    async with lent_to(request, manager) as held:
+        await service._ready()
+        locks, around = covering(request, held), locks_to_confirm()
+        own = [it for it in around if it.manager is manager and service._has_native_locks]
+        guarded = [it for it in own if it in locks]
+        holder = _Holder(service, locks)
+        try:
+            problem = await problem_with(it for it in around if it not in guarded)
+            holder.request = annotated(request, held, guarded, problem)
+            yield holder
+        finally:
+            if holder.ending is not None:
+                holder.ending.set_result(None)
+
+
+def _uncover_later(
     service: ServiceCore,
     request: CoordinationRequest,
     response: asyncio.Future[CoordinationResult],

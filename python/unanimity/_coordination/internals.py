@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup, ProjectionCall
     from .._types import CoordinationRequest, CoordinationResult
     from .inspection import Arguments
-    from .protection.gate import Gate
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
     from .transactions.block import Transaction
@@ -139,11 +138,6 @@ class Internals:
         return self._service._workflows
 
     @property
-    def gate(self) -> Gate | None:
-        """What keeps work away from protected blocks, if the service has started on a file."""
-        return self._service._gate
-
-    @property
     def tracing(self) -> Tracing | None:
         """The tracer, if tracing is enabled and the service has started."""
         return self._service._tracing
@@ -169,10 +163,6 @@ class Internals:
         """Return the stores, and the participants that run workflows."""
         host = self._service._workflows
         return {**self._service.stores, **(host.stores if host else {})}
-
-    def requests_in_flight(self) -> list[CoordinationRequest]:
-        """Return the requests that callers of this service are waiting for."""
-        return [request for request, _ in self._service._in_flight.values()]
 
     def rejections(self) -> dict[str, Any]:
         """Report the recent requests that were rejected before they began."""

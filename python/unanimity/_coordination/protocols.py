@@ -94,12 +94,6 @@ class WorkflowHost(Protocol):
     def attach(self, coordinator: Coordinator, /) -> None:
         """Use the service's coordinator, which is about to start."""
 
-    def current_run(self) -> str | None:
-        """Return the id of the run whose step or transaction is calling."""
-
-    async def calls_with_effects(self, run_id: str, /) -> list[str]:
-        """Return the ids of a run's calls that may have changed something."""
-
     def stop(self) -> None:
         """Stop driving runs. Called before the engine closes."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timezone
 from functools import partial
@@ -24,16 +24,6 @@ from .._backends.consensus import IConsensusService
 from .._backends.events import IEventBus
 from .._backends.events.buses import NativeEventBus
 from .._backends.locks import IDistributedLockManager
-from .._backends.locks.block_locks import (
-    annotated,
-    cover,
-    covering,
-    has_origin,
-    lent_to,
-    locks_to_confirm,
-    problem_with,
-    submitting,
-)
 from .._backends.locks.journal import locks_of_journal, usable, warn_of_custom
 from .._backends.locks.managers import LocalLockManager
 from .._backends.locks.services import new_record
@@ -86,7 +76,7 @@ from .adapters import (
     store_for_engine,
     warn_of_local_journal,
 )
-from .block_requests import uncover_later
+from .block_requests import origin_of
 from .builders import (
     alerting_of,
     consensus_of,
@@ -100,7 +90,7 @@ from .builders import (
 from .consistent_reads import ServiceReads
 from .fencing_tokens import explain_rejected_token, reset_tokens
 from .internals import Internals, waits_of
-from .lock_holders import showing_wait, with_blockers_named
+from .lock_holders import with_blockers_named
 from .outcome_lookup import (
     add_recorded_cause,
     end_for_caller,
@@ -109,7 +99,6 @@ from .outcome_lookup import (
     warn_of_repeat,
 )
 from .projection_waits import APPENDS, ProjectionWaits
-from .protection.membership import generated_id
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .service_locks import ServiceLock
@@ -129,7 +118,6 @@ if TYPE_CHECKING:
     from .._observe.tracing import Tracing
     from .inspection import Arguments
     from .plan import CoordinationPlan
-    from .protection.gate import Gate
 
 _Answer = TypeVar("_Answer")
 # A store name, and the callback that makes the decision on that store's behalf.
@@ -138,7 +126,6 @@ _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
 _DRAIN_SECONDS_MAX = 365 * 86_400
-_WITHOUT_GATE = nullcontext()
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
 
@@ -149,15 +136,13 @@ class _Default(str):
 
 
 DEFAULT_JOURNAL = _Default("unanimity.db")
-IS_RESTORING = ContextVar("unanimity_is_restoring", default=False)
-"""Set in the task that restores protected blocks, which cannot wait for itself."""
+_IS_CHECKING = ContextVar("unanimity_is_checking_positions", default=False)
+"""Set in the task that checks the projections at the start, which cannot wait for itself."""
 
 
-async def _look_at_positions(
-    positions: PositionChecks, started: asyncio.Future[None], restoring: asyncio.Future[Any] | None
-) -> None:
-    IS_RESTORING.set(True)
-    await asyncio.wait([started, restoring or started])
+async def _look_at_positions(positions: PositionChecks, started: asyncio.Future[None]) -> None:
+    _IS_CHECKING.set(True)
+    await asyncio.wait([started])
     if not (started.cancelled() or started.exception()):
         await positions.look_at_start()
 
@@ -172,9 +157,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """The alerting service that receives this service's alerts."""
 
     _workflows: WorkflowHost | None = None
-    # The last stage of the start, if there are protected blocks or projections to look at.
-    _restoring: asyncio.Future[Any] | None = None
-    _gate: Gate | None = None
+    # The last stage of the start, if there are projections to look at.
+    _checking: asyncio.Future[Any] | None = None
     # Set once the start has finished.
     _repairs: Repairs | None = None
 
@@ -399,11 +383,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             return await self._ready()
         if self._repairs is None:
             self._repairs = Repairs(coordinator.repairs())
-        if self._restoring is not None and not self._restoring.done():
-            # A restore waits for its stores, and for the steps that its block has requested.
-            if IS_RESTORING.get() or self._attempts.has(CURRENT.get()):
+        if self._checking is not None and not self._checking.done():
+            # The check waits for the stores, whose code may call the service.
+            if _IS_CHECKING.get() or self._attempts.has(CURRENT.get()):
                 return coordinator
-            await asyncio.wait([self._restoring])
+            await asyncio.wait([self._checking])
         if not self._closed:
             if isinstance(waits := getattr(self.event_bus, "_waits", None), _engine.Waits):
                 coordinator.waits().include(waits)
@@ -467,7 +451,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             config={
                 **self._settings,
                 **(self._workflows.settings if self._workflows else {}),
-                "outbox_gate": self._gate_for_outboxes(),
             },
             consensus=consensus,
             lock_manager=locks,
@@ -486,10 +469,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._workflows.attach(self._coordinator)
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
-        self._restoring = None
         self._start_has_begun(started)
-        if positions:
-            self._restoring = run_later(_look_at_positions(positions, started, self._restoring))
+        self._checking = run_later(_look_at_positions(positions, started)) if positions else None
         self._opened = loop.create_future()
         # `started` reports a failure.
         self._opened.add_done_callback(lambda it: it.cancelled() or it.exception())
@@ -507,10 +488,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
     def _open_endpoint(self) -> ControlEndpoint | None:
         """Open the control endpoint, if the service has one."""
-        raise NotImplementedError
-
-    def _gate_for_outboxes(self) -> object | None:
-        """Return what keeps the requests from outboxes away from protected blocks."""
         raise NotImplementedError
 
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
@@ -614,70 +591,18 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             request = converted_request(request)  # type: ignore[unreachable]
         self._field_check.check(request)
         self._check_given_stores()
-        if has_origin():
-            return await self._coordinate(request, None)
-        # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
-        coordinator = self._coordinator_if_ready() or await self._ready()
-        passage: AbstractContextManager[None] | None = _WITHOUT_GATE
-        if self._gate is not None:
-            passage = self._gate.pass_at_once(request.coordination_id, request.operations)
-        if passage is None:
-            return await self._coordinate(request, None)
-        with passage:
-            future, active_id = self._submit(coordinator, request, None)
-            try:
-                result = await future
-            finally:
-                self._forget(active_id)
-        if not result.success:
-            await self._note_failure(result)
-        elif result.final_state is TransactionState.COMMITTING:
-            return await self._projection_waits.await_others(self, request, result)
-        if result._is_repeated:
-            await warn_of_repeat(self, result.coordination_id)
-        return result
+        return await self._coordinate(request, None)
 
     async def _coordinate(
-        self,
-        request: CoordinationRequest,
-        decider: _Decider | None,
-        tables: list[str] | None = None,
-    ) -> CoordinationResult:
-        """Run a request. `tables` are those that the decider has changed, if they are known."""
-        await self._ready()
-        submit = partial(self._coordinate_in_blocks, decider=decider)
-        if self._gate is None:
-            return await submit(request)
-        return await self._gate.coordinate(request, decider and (decider[0], tables), submit)
-
-    async def _coordinate_in_blocks(
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
-        """Run a request under the rule of the lock blocks that the calling task is in."""
-        manager = self._manager()
-        async with lent_to(request, manager) as held:
-            coordinator = await self._ready()
-            locks = covering(request, held)
-            around = locks_to_confirm()
-            own = [it for it in around if it.manager is manager and self._has_native_locks]
-            guarded = [it for it in own if it in locks]
-            ending = cover(locks)
+        coordinator = self._coordinator_if_ready() or await self._ready()
+        async with origin_of(self, request) as origin:
+            future, active_id = origin.submit(self._submit, coordinator, request, decider)
             try:
-                problem = await problem_with(it for it in around if it not in guarded)
-                with submitting():
-                    noted = annotated(request, held, guarded, problem)
-                    future, active_id = self._submit(coordinator, noted, decider)
-            except BaseException:
-                if ending is not None:
-                    ending.set_result(None)
-                raise
-            try:
-                with showing_wait(self, request.coordination_id, is_submitted=True):
-                    result = await (future if ending is None else asyncio.shield(future))
+                result = await origin.result(future)
             finally:
                 self._forget(active_id)
-                if ending is not None:
-                    uncover_later(self, request, future, locks, ending)
             if not result.success:
                 await self._note_failure(result)
             elif result.final_state is TransactionState.COMMITTING:
@@ -761,7 +686,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         return Transaction(
             self,
             CoordinationRequest(
-                generated_id(mint()) if coordination_id is None else coordination_id,
+                mint() if coordination_id is None else coordination_id,
                 coordination_type,
                 [],
                 [],
@@ -934,12 +859,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 continues after a timeout.
         """
         checked_text(coordination_id, "coordination_id")
-        if self._gate is not None and self._gate.is_used():
-            async with self._gate.awaiting_run(coordination_id):
-                return await self._wait_for(coordination_id, timeout)
-        return await self._wait_for(coordination_id, timeout)
-
-    async def _wait_for(self, coordination_id: str, timeout: float | None) -> CoordinationResult:
         if is_in_projection():
             with self._projection_waits.awaiting(await self._ready(), coordination_id):
                 return await with_timeout(end_for_caller(self, coordination_id), timeout)
@@ -1107,9 +1026,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         redrive, retried = partial(Coordinator.redrive, reason=reason), 0
         for some in batches(list(steps), _REDRIVE_BATCH_SIZE):
             await self._ready()
-            with await self._gate.passage_of_redrive(some) if self._gate else _WITHOUT_GATE:
-                calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
-                retried += sum(await asyncio.gather(*calls))
+            calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
+            retried += sum(await asyncio.gather(*calls))
         return retried
 
     # ---- inspection ----------------------------------------------------------------------------

@@ -252,22 +252,13 @@ class _CustomManagerLock:
 class KeyLocks:
     """The locks that a transaction acquires inside its block."""
 
-    def __init__(self, service: ServiceCore, requester_id: str, opener: object = None) -> None:
-        """Use the transaction's id as the requester id. `opener` has entered its block."""
-        self._opener = opener
+    def __init__(self, service: ServiceCore, requester_id: str) -> None:
+        """Use the transaction's id as the requester id."""
         self._service, self._manager = service, service._manager()
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
         self._renewing: asyncio.Future[None] | None = None
-        self._withdrawals: list[Callable[[], None]] = []
         self._has_ended = False
-
-    async def exclude_blocks(self, store: str, key: str | None, timeout: float | None) -> None:
-        """Keep protected blocks away from a key or a database, whose locks a restore may need."""
-        if (gate := self._service._gate) is not None:
-            withdraw = await gate.hold(self._requester_id, store, key, timeout, self._opener)
-            self._withdrawals.append(withdraw)
-            await self._keep([])
 
     async def _keep(self, granted: list[ActiveLock]) -> None:
         """Add locks, or release them if the block has already exited on a sibling task's error."""
@@ -281,7 +272,6 @@ class KeyLocks:
 
     async def take(self, store: str, key: str, mode: LockType, timeout: float | None) -> None:
         """Lock a key the way a transaction does, with an intent lock on its store."""
-        await self.exclude_blocks(store, key, timeout)
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
         manager, id = self._manager, self._requester_id
@@ -343,8 +333,6 @@ class KeyLocks:
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled. A failure is only logged."""
         held, self._held, self._has_ended = self._held, [], True
-        while self._withdrawals:
-            self._withdrawals.pop()()
         note_hold(Hold(self, self._service, None, None))
         if held:
             try:

@@ -177,8 +177,6 @@ class Shutdown:
             stack.callback(_close_observers, service)
             # If the loop ends first, the stores stay open, because a thread is still using them.
             await asyncio.wait([self._journal_closed])
-            if service._gate is not None:
-                service._gate.entries.close()
             stack.push_async_callback(_close_stores, service)
             for part in (service._collector_calls, *service._owned_parts, service._workflows):
                 if part is not None:

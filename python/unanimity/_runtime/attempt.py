@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
@@ -22,7 +22,6 @@ from time import monotonic
 from typing import Any
 from weakref import WeakSet, ref
 
-from .._base.contexts import contextmanager
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._engine import StepThreads, Waits
@@ -59,19 +58,12 @@ HOLDS_UP_PROJECTION: ContextVar[Callable[[], list[ProjectionCall]] | None] = Con
 )
 """Returns the calls of `apply_event` that may be waiting for the current task."""
 _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
-_notes: ContextVar[tuple[_Note, ...]] = ContextVar("unanimity_thread_notes", default=())
 
 
 def calling_attempt() -> Attempt | None:
     """Return the attempt for which this task or thread is working."""
     origin = THREAD_ORIGIN.get()
     return CURRENT.get() or (origin() if isinstance(origin, ref) else None)
-
-
-def calling_deadline() -> float | None:
-    """Return when the calling attempt times out, by the `monotonic` clock."""
-    attempt = calling_attempt()
-    return None if attempt is None or attempt.is_over else attempt.deadline
 
 
 class ProjectionCall:
@@ -629,20 +621,6 @@ def _note_gather(gathering: Any) -> None:
 def _note_thread(thread: Future[Any], waiter: asyncio.Future[Any]) -> None:
     if (attempt := CURRENT.get()) is not None:
         attempt._note(thread, waiter)
-    for note in _notes.get():
-        note(thread, waiter)
-
-
-@contextmanager
-def noting_threads(note: _Note) -> Iterator[None]:
-    """Report the threads that a block and its tasks await, like those of an attempt."""
-    _install_hooks()
-    _notes.set((*_notes.get(), note))
-    try:
-        yield
-    finally:
-        # A token would fail if the block ends in another context, as in a web dependency.
-        _notes.set(tuple(it for it in _notes.get() if it is not note))
 
 
 def is_loop_ending(error: BaseException) -> bool:

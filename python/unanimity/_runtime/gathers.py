@@ -15,7 +15,6 @@ from time import monotonic
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from .._base.contexts import contextmanager
 from .._base.forks import live_members
 from .._base.log import logger
 from .hooks import GatheringFuture
@@ -203,13 +202,3 @@ def begin_block(name: str) -> Gathers:
     gathers = Gathers(name, owner, lambda context: gathers in context.get(_of_blocks, ()))
     _of_blocks.set((*(it for it in _of_blocks.get() if not it._has_ended), gathers))
     return gathers
-
-
-@contextmanager
-def gathers_of_block(name: str) -> Iterator[Gathers]:
-    """Call `begin_block` and `end_block` around a block."""
-    gathers = begin_block(name)
-    try:
-        yield gathers
-    finally:
-        gathers.end_block()

@@ -29,7 +29,6 @@ _Note = Callable[[Future[Any], asyncio.Future[Any]], None]
 _Wrap = Callable[[Callable[..., Any], threading.Thread | None], Callable[..., Any]]
 
 _of_threads: list[_Wrap] = []
-_of_thread_pools: list[_Wrap] = []
 _this_thread = threading.local()
 
 
@@ -43,14 +42,6 @@ def watch_starts(wrap: _Wrap) -> None:
     _patch_threads()
 
 
-@cache
-def watch_thread_pools(wrap: _Wrap) -> None:
-    """Like `watch_starts`, and also for the functions of `multiprocessing.pool.ThreadPool`."""
-    watch_starts(wrap)
-    _of_thread_pools.append(wrap)
-    _patch_thread_pool()
-
-
 def is_submitting() -> bool:
     """Whether a thread that starts now is an executor's, which also works for other callers."""
     return getattr(_this_thread, "is_submitting", False)
@@ -62,48 +53,30 @@ def _patch_threads() -> None:
 
     @wraps(start)
     def wrap_and_start(thread: threading.Thread, /, *arguments: Any, **keywords: Any) -> None:
-        if (run := _wrapped(_of_threads, own := thread.run, thread)) is not own:
+        if (run := _wrapped(own := thread.run, thread)) is not own:
             # A bound method, because Sentry unbinds `run` and calls it with the thread.
             thread.run = MethodType(lambda _: run(), thread)  # type: ignore[method-assign]
         return start(thread, *arguments, **keywords)
 
     threading.Thread.start = wrap_and_start  # type: ignore[assignment, method-assign]
-    _patch_pool(_of_threads, ThreadPoolExecutor, "submit")
-
-
-@cache
-def _patch_thread_pool() -> None:
-    def patch(module: ModuleType) -> None:
-        # The other methods call these.
-        for name in ("apply_async", "_map_async", "imap", "imap_unordered"):
-            _patch_pool(_of_thread_pools, module.ThreadPool, name)
-
-    _after_import("multiprocessing.pool", patch)
-
-
-def _patch_pool(wrappers: list[_Wrap], kind: type, name: str) -> None:
-    submit = getattr(kind, name)
+    submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(submit)
     def wrap_and_submit(pool: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        if not arguments and "func" in keywords:
-            keywords["func"] = _wrapped(wrappers, keywords["func"], None)
         # A pool of interpreters pickles the function.
-        elif arguments and type(pool).__module__ != "concurrent.futures.interpreter":
-            arguments = _wrapped(wrappers, arguments[0], None), *arguments[1:]
+        if arguments and type(pool).__module__ != "concurrent.futures.interpreter":
+            arguments = _wrapped(arguments[0], None), *arguments[1:]
         before, _this_thread.is_submitting = is_submitting(), True
         try:
             return submit(pool, *arguments, **keywords)
         finally:
             _this_thread.is_submitting = before
 
-    setattr(kind, name, wrap_and_submit)
+    ThreadPoolExecutor.submit = wrap_and_submit  # type: ignore[method-assign]
 
 
-def _wrapped(
-    wrappers: list[_Wrap], function: Callable[..., Any], thread: threading.Thread | None
-) -> Callable[..., Any]:
-    for wrap in wrappers:
+def _wrapped(function: Callable[..., Any], thread: threading.Thread | None) -> Callable[..., Any]:
+    for wrap in _of_threads:
         function = wrap(function, thread)
     return function
 

@@ -9,7 +9,7 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractContextManager
 from functools import partial
 from operator import is_
 from types import MappingProxyType
@@ -25,23 +25,16 @@ from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
 from .._coordination.adapters import checked_stores
 from .._coordination.internals import Internals
-from .._coordination.protection.outbox import OutboxGate
-from .._coordination.protection.recovery import Recovery, resolve
-from .._coordination.protection.storage import ID_PREFIX, Storage, read_replaced
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
-from .._coordination.shutdown import Shutdown
 from .._coordination.transactions.block import Transaction
-from .._exceptions import ConfigError, InvalidRequest
 from .._governance.service import AuditedService
 from .._operate.console.site import ConsoleSite
 from .._operate.control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._runtime.blocking import ServiceLoop, async_of
-from .._runtime.bridge import in_thread
 from .._runtime.overrides import warn_of_unused
 from .._stores import IStorageStore
 from .._stores.field_check import FieldCheck
-from .._stores.part import Part
 from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationRequest,
@@ -63,10 +56,9 @@ from .subclasses import (
 if TYPE_CHECKING:
     from datetime import datetime, timedelta, tzinfo
 
-    from .._coordination.protection.block import Block
     from .._governance.drafts.draft import ServiceDraft
     from .._governance.drafts.proposal import Proposal
-    from .._observe.history.records import CoordinationRecord, RecoveryReport
+    from .._observe.history.records import CoordinationRecord
     from .._operate.control.readiness import Readiness
     from .._operate.control.stuck_work import StuckWork
     from .._workflows.client.bulk_actions import BulkResult
@@ -214,7 +206,6 @@ class CoordinationService(AuditedService, ICoordinationService):
     """
 
     _readiness: Readiness | None = None
-    _block_recovery: Recovery | None = None
     # The dict of stores that the program has passed, and a copy of it.
     _given_stores: tuple[dict[str, Any], dict[str, Any]] | None = None
     # The stores that the engine calls, and those of them that are no longer in `stores`.
@@ -627,89 +618,6 @@ class CoordinationService(AuditedService, ICoordinationService):
         stored = await StoredDraft.find(self, checked_text(id, "id"))
         return None if stored is None else await Proposal._read(stored)
 
-    def protect(
-        self, name: str, *parts: Part, timeout_seconds: float | None = 300
-    ) -> AbstractAsyncContextManager[None]:
-        """Copy some data before an `async with` block, and restore it if the block fails.
-
-        This method is experimental.
-
-        Use this for a library that writes with its own clients, and so cannot join a transaction.
-        Pass the data that the block may change as `parts`. A part is a portion of one store, such
-        as a folder or some rows of a table. If the block raises or its process dies, the parts are
-        restored before other blocks or transactions can use them.
-
-        Other readers can see the block's changes before the block ends. Open and close the
-        library's clients inside the block. This method works only if the service's journal is a
-        file, and not in memory, in PostgreSQL or in a cluster.
-
-        A restore also undoes whatever other code has written to the parts. Therefore write to the
-        parts only in protected blocks and transactions, and finish all writes before the block
-        ends. Before you use this method, read the complete rules in `docs/how-to/existing-code.md`.
-
-        Entering the block raises `InvalidRequest` if the service would be unable to restore a part
-        exactly; `docs/reference/protect.md` lists such parts. If a restore fails, the block raises
-        `StoreError`. Later blocks that use the same parts also raise `StoreError`, until the
-        restore has succeeded.
-
-        Args:
-            name: The name of the block. Blocks with the same name run one at a time.
-            *parts: The data that the block may change, from the `part` method of each store.
-            timeout_seconds: How long to wait before entering the block, if another block has the
-                same name, or if another block or a transaction is using the parts. After this time,
-                entering the block raises `LockTimeout`.
-
-        Examples:
-            >>> from pathlib import Path
-            >>> notes = FileStore("notes")
-            >>> async with CoordinationService({"notes": notes}) as service:
-            ...     async with service.protect("all notes", notes.part()):
-            ...         Path("notes/ann.txt").write_text("likes tea")
-            9
-        """
-        return self._block(name, parts, timeout_seconds).entered()
-
-    async def replaced_by(self, coordination_id: str) -> list[dict[str, Any]]:
-        """Return the data that was overwritten when a failed `protect` block was undone.
-
-        When a block fails, the service restores its data in a transaction whose id starts with
-        "unanimity.restore-". Pass that transaction's id as `coordination_id`. To find the id, look
-        in your application's log, or call `history()`.
-
-        The result is a list of operations, each of which writes back an item that the restore has
-        overwritten or deleted. To apply one, call `tx.add(**operation)` in a transaction.
-        """
-        path = self._blocks().replaced().get(checked_text(coordination_id, "coordination_id"))
-        if path is None:
-            raise InvalidRequest(
-                f"{coordination_id!r} is not a restore, or its data has expired or was erased; "
-                "`unanimity list` shows restores as unanimity.restore-..."
-            )
-        return list(await in_thread(read_replaced, path))
-
-    def _block(self, name: str, parts: tuple[Part, ...], timeout: float | None) -> Block:
-        from .._coordination.protection.block import Block
-
-        return Block(self, self._blocks(), name, parts, timeout)
-
-    def _blocks(self) -> Storage:
-        if self._block_recovery is not None:
-            return self._block_recovery.storage
-        if self._is_journal_in_cluster or (storage := Storage.at(self._journal)) is None:
-            raise ConfigError(
-                "protected blocks require a journal in a file, because only that shows whether a "
-                "block's process is dead; pass a path as journal=, or use a transaction"
-            )
-        return storage
-
-    @_documented_like(AuditedService.recover)
-    async def recover(self) -> RecoveryReport:
-        report = await super().recover()
-        if (blocks := self._block_recovery) is not None:
-            report.compensated.extend([*await blocks.run(self), *blocks.restored])
-            blocks.restored.clear()
-        return report
-
     async def ready(self) -> bool:
         """Return whether the service can do its work, for the application's readiness probe.
 
@@ -785,10 +693,7 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     @_documented_like(AuditedService.resolve)
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
-        is_block = checked_text(coordination_id, "coordination_id").startswith(ID_PREFIX)
-        if is_block and outcome in ("commit", "abort", "retry"):
-            checked_text(reason, "reason")
-            return await resolve(self, self._blocks(), coordination_id, outcome, reason)
+        checked_text(coordination_id, "coordination_id")
         if outcome == "commit" and await self._dismiss(coordination_id, reason):
             # Retention may have removed the transaction.
             return await self._status_of(coordination_id) or CoordinationResult(
@@ -833,22 +738,9 @@ class CoordinationService(AuditedService, ICoordinationService):
     def _open_endpoint(self) -> Endpoint | None:
         return endpoint_of(self, ConsoleSite())
 
-    def _gate_for_outboxes(self) -> OutboxGate | None:
-        storage = Storage.at(self._journal_location())
-        return None if storage is None else OutboxGate(self, storage)
-
     def _start_has_begun(self, started: asyncio.Future[None]) -> None:
         vars(self).update(_bound_stores=dict(self.stores), _replaced_stores={})
         open_when_started(self, started)
-        if (storage := Storage.at(self._journal_location())) is not None:
-            self._block_recovery = Recovery(self, storage)
-            self._gate = self._block_recovery.gate
-            self._restoring = self._block_recovery.start(started)
-
-    def _begin_shutdown(self, loop: asyncio.AbstractEventLoop, timeout: float | None) -> Shutdown:
-        if self._block_recovery is not None:
-            self._block_recovery.stop()
-        return super()._begin_shutdown(loop, timeout)
 
 
 def _accept_stores(

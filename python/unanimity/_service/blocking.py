@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial, wraps
 from inspect import isawaitable
 from threading import current_thread
@@ -23,7 +22,6 @@ from .._backends.locks import managers as _managers
 from .._backends.locks.native import Holding as _Holding
 from .._backends.locks.native import NativeLockManager as _NativeLockManager
 from .._backends.locks.raft import RaftLockManager as _RaftLockManager
-from .._base.contexts import contextmanager
 from .._config import CoordinationConfig
 from .._coordination.consistent_reads import Keys, Reading
 from .._coordination.internals import TransactionInternals
@@ -51,7 +49,6 @@ from .._runtime.bridge import in_thread
 from .._stores import IStorageStore
 from .._stores.drivers.connections import connection_of_thread
 from .._stores.operations import OffersOperations
-from .._stores.part import Part
 from .._stores.sql.outbox_block import OutboxBlock as _OutboxBlock
 from .._stores.sql.row_reads import RowSnapshot as _RowSnapshot
 from .._stores.staged.duties import StagedDuties as _StagedDuties
@@ -165,7 +162,6 @@ class FileStore(NativeStore, async_class=_stores.FileStore):
     @derived_init(_stores.FileStore.__init__)
     def __init__(self) -> None: ...
 
-    part = plain(_stores.FileStore.part)
     operations_for = plain(_stores.FileStore.operations_for)
     get = blocking(_stores.FileStore.get)
     get_text = blocking(_stores.FileStore.get_text)
@@ -191,8 +187,6 @@ class SqliteStore(SqlStore, async_class=_stores.SqliteStore):
     @derived_init(_stores.SqliteStore.__init__)
     def __init__(self) -> None: ...
 
-    part = plain(_stores.SqliteStore.part)
-
 
 class PostgresStore(SqlStore, async_class=_stores.PostgresStore):
     """A PostgreSQL database. Synchronous version of `unanimity.stores.PostgresStore`.
@@ -206,7 +200,6 @@ class PostgresStore(SqlStore, async_class=_stores.PostgresStore):
     @derived_init(_stores.PostgresStore.__init__)
     def __init__(self) -> None: ...
 
-    part = plain(_stores.PostgresStore.part)
     nearest = blocking(_stores.PostgresStore.nearest)
 
 
@@ -263,7 +256,6 @@ class QdrantStore(ClientStore, async_class=_stores.QdrantStore):
     @derived_init(_stores.QdrantStore.__init__)
     def __init__(self) -> None: ...
 
-    part = plain(_stores.QdrantStore.part)
     operations_for = plain(_stores.QdrantStore.operations_for)
     get = blocking(_stores.QdrantStore.get)
     list_keys = iterating(_stores.QdrantStore.list_keys)
@@ -284,7 +276,6 @@ class ChromaStore(ClientStore, async_class=_stores.ChromaStore):
     @derived_init(_stores.ChromaStore.__init__)
     def __init__(self) -> None: ...
 
-    part = plain(_stores.ChromaStore.part)
     operations_for = plain(_stores.ChromaStore.operations_for)
     get = blocking(_stores.ChromaStore.get)
     list_keys = iterating(_stores.ChromaStore.list_keys)
@@ -660,34 +651,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     transaction = plain(_CoordinationService.transaction, Transaction)
     coordinate_transaction = blocking(_CoordinationService.coordinate_transaction)
     lock = plain(_CoordinationService.lock, ServiceLock)
-    replaced_by = blocking(_CoordinationService.replaced_by)
     reset_fencing_tokens = blocking(_CoordinationService.reset_fencing_tokens)
-
-    def protect(
-        self, name: str, *parts: Part, timeout_seconds: float | None = 300
-    ) -> AbstractContextManager[None]:
-        """Lock a name, and restore these parts if the `with` block raises or its process dies.
-
-        See `unanimity.CoordinationService.protect` for details.
-        """
-        return self._protected(name, parts, timeout_seconds)
-
-    @contextmanager
-    def _protected(
-        self, name: str, parts: tuple[Part, ...], timeout: float | None
-    ) -> Iterator[None]:
-        if run_here() is not None:
-            raise InvalidUse("protect() would run again when a workflow resumes; call it in a step")
-        block = self._async._block(name, parts, timeout)
-        while True:
-            with block.attempt():
-                context = BlockingContext.wrap(block, self._loop_source)
-                if block.is_blocked:
-                    context._wait("await_turn")
-                with ServiceLock.wrap(block.lock, self._loop_source), context, block.inside():
-                    yield
-            if not block.is_blocked:
-                return
 
     def retry(
         self,

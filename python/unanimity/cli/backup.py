@@ -20,7 +20,7 @@ from .. import _engine
 from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.paths import exists, is_dir
 from .._base.workflow_names import without_dispatchers
-from .._coordination.protection.storage import SAVED, Storage
+from .._coordination.older.blocks import SAVED, Storage
 from .._exceptions import ConfigError
 from .._runtime.system import sync_file, sync_folder
 from .journal import open_journal

@@ -25,7 +25,7 @@ from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows
 from .._config import CoordinationConfig, config_of
 from .._config.node import data_dir_of, has_cluster, known_node_id
 from .._coordination.internals import Internals
-from .._coordination.protection.storage import Storage
+from .._coordination.older.blocks import Storage
 from .._engine import ERASURE_NOTE_KEY
 from .._exceptions import ConfigError, ConsensusError
 from .._observe.history.export import pages

@@ -19,7 +19,6 @@ from .._base.formatting import command, count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.paths import is_file
 from .._base.workflow_names import WORKFLOW_KEY, call_in
-from .._coordination.protection.storage import ID_PREFIX
 from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
@@ -35,7 +34,7 @@ from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
-from .services import NO_RETENTION, call_service, deployment_at, is_in_cluster, reader_in_cluster
+from .services import deployment_at, is_in_cluster, reader_in_cluster
 from .signature import signed_reason
 from .store_states import print_states
 
@@ -260,8 +259,6 @@ def unknown_id(arguments: Namespace) -> InvalidRequest:
 def resolve_verb(arguments: Namespace) -> int:
     """Record an operator's decision."""
     reject_dispatcher(arguments.id)
-    if arguments.id.startswith(ID_PREFIX):
-        return _resolve_block(arguments)
     with open_deployment(arguments) as deployment:
         if deployment.is_dismissal(arguments.id, arguments.outcome):
             return _dismiss(deployment, arguments)
@@ -290,22 +287,6 @@ def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[st
         # The process that has the run, or the next one that takes it, applies the decision.
         return {**row, "decision": outcome.upper(), "state": "preparing"}
     return row
-
-
-def _resolve_block(arguments: Namespace) -> int:
-    """End a protected block without restoring it, which needs none of its stores."""
-    if arguments.dry_run or arguments.outcome != "commit":
-        raise InvalidRequest(
-            "a protected block can only be resolved as commit, without --dry-run; to restore its "
-            "parts, use `unanimity recover`, or call service.resolve()"
-        )
-    reason = signed_reason(arguments.reason)
-    config = {"retention": NO_RETENTION, "control": {"enabled": False}}
-    journal = existing_journal(arguments.journal)
-    call_service(journal, {}, config, lambda it: it.resolve(arguments.id, "commit", reason))
-    result = {"coordination_id": arguments.id, "state": "committed"}
-    report(arguments, result, "the block's data was kept, and its copy was discarded")
-    return 0
 
 
 def _dismiss(deployment: Deployment, arguments: Namespace) -> int:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from .._base.formatting import count_of
 from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.workflow_names import without_dispatchers
-from .._coordination.protection.storage import Storage
+from .._coordination.older.blocks import Storage
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
 from .journal import existing_journal, open_reader

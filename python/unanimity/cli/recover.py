@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import command, count_of, plain
 from .._base.paths import exists
-from .._coordination.protection.storage import Record, Storage
 from .._engine import without_secrets
 from .._exceptions import ConfigError
 from .._observe.history.missing_stores import find_missing_stores
@@ -48,19 +47,16 @@ def recover_verb(arguments: Namespace) -> int:
             "recover requires the stores; specify --store NAME=KIND:WHERE for each one, or "
             "--stores MODULE:NAME"
         )
-    open_now, blocks = _abandoned(journal)
+    open_now = _abandoned(journal)
     check_paths(stores, {name for one in open_now for name in one.participating_stores})
-    check_paths(stores, {name for one in blocks for name in one.stores})
     if arguments.dry_run:
-        return _preview(open_now, blocks, stores, as_json=arguments.json)
+        return _preview(open_now, stores, as_json=arguments.json)
     reasons: dict[str, str] = {}
     if services:
         report = _recover_in_cluster(services)
     else:
-        report, reasons = call_service(
-            journal, stores, arguments.settings, _recover, takes_locks=bool(blocks)
-        )
-    still_open, blocks = _abandoned(journal)
+        report, reasons = call_service(journal, stores, arguments.settings, _recover)
+    still_open = _abandoned(journal)
     left = find_missing_stores(still_open, stores)
     # Coordinations that are still open although all their stores were given.
     unfinished = {
@@ -68,7 +64,6 @@ def recover_verb(arguments: Namespace) -> int:
         for one in still_open
         if not set(one.participating_stores) - stores.keys()
     }
-    unfinished |= {it.id: _obstacle(it, stores) for it in blocks}
     done = {name: [id for id in ids if id not in unfinished] for name, ids in vars(report).items()}
     done["in_doubt"] = report.in_doubt
     if arguments.json:
@@ -93,15 +88,9 @@ def _print_open(unfinished: dict[str, str]) -> None:
         say(f"and {len(unfinished) - _SHOWN_MAX} more; see `{command('stuck')}`")
 
 
-def _preview(
-    open_now: list[CoordinationRecord],
-    blocks: list[Record],
-    stores: dict[str, Any],
-    *,
-    as_json: bool,
-) -> int:
+def _preview(open_now: list[CoordinationRecord], stores: dict[str, Any], *, as_json: bool) -> int:
     """Print what would happen to each coordination, without changing anything."""
-    outcomes = {it.id: _obstacle(it, stores) or "its parts will be restored" for it in blocks}
+    outcomes = {}
     for record in open_now:
         if missing := sorted(set(record.participating_stores) - stores.keys()):
             outcome = f"it stays open because the stores {', '.join(missing)} were not specified"
@@ -121,18 +110,11 @@ def _preview(
     return 0
 
 
-def _abandoned(journal: str) -> tuple[list[CoordinationRecord], list[Record]]:
-    """Return the open coordinations without a live owner, and the blocks to be restored."""
-    blocks = storage.records().values() if (storage := Storage.at(journal)) else ()
+def _abandoned(journal: str) -> list[CoordinationRecord]:
+    """Return the open coordinations without a live owner."""
     with open_reader(journal) as reader:
         alive = reader.status()["instances_alive"]
-        orphans = [one for one in open_coordinations(reader, ALL) if one.owner not in alive]
-    return orphans, [it for it in blocks if it.problem or it.owner not in alive]
-
-
-def _obstacle(block: Record, stores: Collection[str]) -> str:
-    missing = ", ".join(it for it in block.stores if it not in stores)
-    return f"the stores {missing} were not specified" if missing else block.problem or ""
+        return [one for one in open_coordinations(reader, ALL) if one.owner not in alive]
 
 
 def stores_of(arguments: Namespace) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from .._base.journal_address import is_postgres_journal, refuse_address, shown_j
 from .._base.paths import exists, is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of, known_node_id
-from .._coordination.protection.storage import SAVED, Storage
+from .._coordination.older.blocks import SAVED, Storage
 from .._exceptions import ConfigError, JournalError
 from .._runtime.system import is_locked, sync_folder
 from .backup import BUS, Summary, copy_database, refuse_node_folder, write_file

@@ -86,7 +86,6 @@ INTROSPECTION = (
 MAY_INTROSPECT = [
     "_base/log.py",
     "_base/outages.py",
-    "_coordination/protection/activity.py",
     "_coordination/transactions/earlier_changes.py",
     "_runtime/bridge.py",
     "_runtime/cleanup.py",

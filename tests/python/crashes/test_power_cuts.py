@@ -15,8 +15,7 @@ from clusters.raft_cluster import RaftCluster
 from faulty.volatile_disk import PowerCut, VolatileDisk, library
 from programs.power_cut_program import opened
 from servers.server_places import free_port
-from unanimity import CoordinationService, JournalError
-from unanimity.stores import FileStore, SqliteStore
+from unanimity import JournalError
 from unanimity.testing._fork_server import ForkServer
 from waiting import PATIENCE, until
 
@@ -151,46 +150,6 @@ async def test_a_restart_after_a_failed_sync_builds_on_nothing_unwritten(machine
         machine.fails = lambda *_: False
         assert machine.work("cd") == 0
         await machine.check(*machine.moment())
-
-
-BLOCKS = """
-import contextlib, pathlib, sqlite3, sys
-from unanimity.sync import CoordinationService, FileStore, SqliteStore
-
-root = pathlib.Path(sys.argv[1])
-own = sqlite3.connect(root / "rows.db", isolation_level=None)
-own.execute("CREATE TABLE done (id TEXT PRIMARY KEY)")
-rows, files = SqliteStore(root / "rows.db"), FileStore(root / "files")
-with CoordinationService({"rows": rows, "files": files}, journal=root / "journal.db") as service:
-    print("started", flush=True)
-    for id, level in {"a": "NORMAL", "b": "FULL", "c": "FULL"}.items():
-        own.execute(f"PRAGMA synchronous = {level}")
-        with contextlib.suppress(KeyError):
-            with service.protect("all", rows.part("done"), files.part("of/ann")):
-                own.execute("INSERT INTO done VALUES (?)", [id])
-                (root / "files/of/ann").mkdir(parents=True, exist_ok=True)
-                (root / "files/of/ann" / id).write_text(id)
-                if id == "b":
-                    raise KeyError
-            print(id, flush=True)
-"""
-
-
-async def test_the_power_may_be_cut_in_a_protected_block_or_its_restore(machine):
-    moments = []
-    machine.fails = lambda call, _: call == "sync" and moments.append(machine.moment())
-    assert machine.script(BLOCKS, machine.root) == 0
-    moments = [it for it, _ in itertools.groupby([*moments, machine.moment()]) if it[1]]
-    first_success = next(it for it in moments if "a" in it[1])
-    for image, printed in suite.sized(gate=[first_success, *moments[::-10]], long=moments):
-        machine.boot(image)
-        rows = SqliteStore(machine.root / "rows.db")
-        stores = {"rows": rows, "files": FileStore(machine.root / "files")}
-        async with CoordinationService(stores, journal=machine.root / "journal.db") as service:
-            ids = {it["id"] for it in await rows.fetch("SELECT id FROM done")}
-            assert ids == {it.read_text() for it in machine.root.glob("files/of/ann/*")}
-            assert set(printed[1:]) <= ids <= {"a", "c"}
-            assert not await service.stuck()
 
 
 REMOVE = """

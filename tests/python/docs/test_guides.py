@@ -20,7 +20,6 @@ STEP_BY_STEP = [
     "how-to/debugging",
     "how-to/drafts",
     "how-to/events#Write handlers",
-    "how-to/existing-code",
     "how-to/incidents",
     "how-to/last-resource",
     "how-to/locks",
@@ -37,7 +36,6 @@ STEP_BY_STEP = [
 ]
 # The failures that a page provokes, which are logged.
 FAILURES = {
-    "how-to/existing-code": "has the replaced data",
     "how-to/debugging": "KeyError: 'address'",
     "how-to/incidents": "ValueError: no address",
     "how-to/events#Write handlers": "Permanent: no template (at page.py:13 in mail)",

@@ -86,8 +86,7 @@ RUN = """
 files = sync.FileStore("files")
 with sync.CoordinationService({"files": files}, journal="journal.db", workflows=[job]) as service:
     print(*service.start_workflow(job).result())
-    with service.protect("all", files.part()):
-        print(*in_threads())
+    print(*in_threads())
 """
 
 
@@ -99,7 +98,7 @@ with sync.CoordinationService({"files": files}, journal="journal.db", workflows=
         for it in AGENTS
     ],
 )
-def test_the_threads_of_steps_and_blocks_run_next_to_an_agent(agent, is_first, tmp_path):
+def test_the_threads_of_steps_run_next_to_an_agent(agent, is_first, tmp_path):
     python = sys.executable if agent == "sentry" else ROOT / "target/agents-venv/bin/python"
     start = AGENTS[agent] + DEFINE if is_first else DEFINE + AGENTS[agent]
     (tmp_path / "main.py").write_text(start + RUN)

@@ -27,7 +27,6 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
-    FileStore,
     JournalEventBus,
     LocalLockManager,
     LockError,
@@ -415,14 +414,13 @@ async def test_a_repair_aborts_no_other_key_no_prebuilt_request_and_no_repeat(tm
 # ---- tasks ---------------------------------------------------------------------------------------
 
 
-@rule("a failed `gather` leaves a task that hangs", "workflow step", "saga step", "`protect`")
+@rule("a failed `gather` leaves a task that hangs", "workflow step", "saga step")
 async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monkeypatch):
     """The task is cancelled after ten seconds, or after half of the attempt's remaining time if
     that is shorter. If it was passed as a task or awaits one, it has until the attempt's timeout,
     or else 60 seconds. The compensation starts only once the task has finished. Background tasks,
     and tasks that other code also awaits, keep running.
     """
-    monkeypatch.setattr("unanimity._coordination.protection.block._SILENT_SECONDS", 0.05)
     monkeypatch.setattr("unanimity._runtime.gathers._SHARED_SECONDS", 0.25)
     never, log, others = asyncio.Event(), [], []
 
@@ -459,24 +457,19 @@ async def test_a_failed_attempt_cancels_only_its_own_tasks(cell, tmp_path, monke
     shop = Participant("shop")
     shop.operation("work")(work)
     shop.operation("undo")(undo)
-    stores = {"shop": shop, "files": FileStore(tmp_path / "files")}
+    stores = {"shop": shop}
     others.append(asyncio.create_task(never.wait()))
     service = CoordinationService(stores, journal=tmp_path / "journal.db", workflows=[publish])
     async with service:
         if cell == "workflow step":
             await service.wait_for((await service.start_workflow(publish)).id, PATIENCE)
-        elif cell == "saga step":
+        else:
             saga = unanimity.Saga("publish")
             saga.step(
                 "shop", "work", compensation={"type": "undo"}, max_retries=0, timeout_seconds=0.5
             )
             await saga.run(service)
             await service.wait_for("publish", PATIENCE)
-        else:
-            with pytest.raises(ValueError, match="unsupported"):
-                async with service.protect("files", stores["files"].part("note")):
-                    await work()
-            await undo()
     assert log == ["ended", "ended", "undone"]
     assert not any(it.done() for it in others)
     never.set()
@@ -602,7 +595,7 @@ def interrupted_at(point, work):
     return False
 
 
-@rule("Ctrl-C in a blocking call", "`service.lock`", "`tx.lock`", "`retry`", "`protect`")
+@rule("Ctrl-C in a blocking call", "`service.lock`", "`tx.lock`", "`retry`")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_an_interrupt_reaches_its_caller_and_leaves_no_lock(cell, tmp_path):
     """The call raises `KeyboardInterrupt`. Its locks are released once the requests that it has
@@ -621,8 +614,7 @@ def test_an_interrupt_reaches_its_caller_and_leaves_no_lock(cell, tmp_path):
             with service.transaction() as tx:
                 put(tx)
         else:
-            is_lock = cell == "`service.lock`"
-            with service.lock("job") if is_lock else service.protect("job", files.part("note")):
+            with service.lock("job"):
                 pass
 
     journal = tmp_path / "journal.db"

@@ -432,7 +432,7 @@ WITHOUT_CASE = {
     # Fallbacks, and the codes of exceptions that are not the result of a request.
     *("transaction.aborted", "transaction.failed", "transaction.repeated", "request.refused"),
     *("request.not_found", "request.cannot_resolve", "request.cannot_redrive"),
-    *("request.cannot_project", "request.undone", "transaction.aborted.unseen_repair"),
+    *("request.cannot_project", "transaction.aborted.unseen_repair"),
     # This needs an unmigrated journal, and is rejected like `request.missing_method`.
     "request.unsupported_type",
     # See the tests with a server that is down.

@@ -36,6 +36,11 @@ modules = {name: it for name, it in sys.modules.copy().items() if hasattr(it, "_
 del modules["__main__"], modules["__mp_main__"]
 from unanimity import Participant, durable, sync
 report("an import")
+with sync.CoordinationService({"notes": sync.FileStore("notes")}, journal="first.db") as service:
+    with service.transaction() as tx:
+        tx.lock("notes", "ann")
+        tx.on("notes").put("ann", "likes tea")
+report("a first transaction")
 files, shop = sync.FileStore("files"), Participant("shop")
 shop.operation("book")(lambda _: None)
 with sync.CoordinationService({"files": files, "shop": shop}, journal="journal.db") as service:
@@ -44,10 +49,6 @@ with sync.CoordinationService({"files": files, "shop": shop}, journal="journal.d
         @durable.workflow(name=name)
         async def order(): ...
     report("a workflow definition")
-    for name in "ab":
-        with service.protect(name, files.part()):
-            pass
-    report("a protected block")
 """
 
 

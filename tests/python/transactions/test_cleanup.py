@@ -32,10 +32,6 @@ _ELSEWHERE = {
     "_backends/locks/native.py": {"self._release_held(held)"},
     # `gather` passes a cancellation on to its task, and still waits for it.
     "_base/timeouts.py": {"asyncio.gather(task, return_exceptions=True)"},
-    "_coordination/protection/block.py": {
-        "self._under_claim(self._finish(has_failed=kind is not None))",
-        "self._under_claim(in_thread(self._storage.end, self._slot))",
-    },
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
     "_coordination/transactions/block.py": {
         "self._coordinate(self._enlisted)",
@@ -68,6 +64,7 @@ _MAY_END = {
 }
 # Modules where several tasks await one operation, which must outlive a cancelled waiter.
 _SHARED_WAITS = {
+    "_coordination/block_requests.py",
     "_coordination/service.py",
     "_backends/events/relay.py",
     "_stores/http_app.py",

@@ -41,7 +41,6 @@ from ..._types import (
 )
 from ..._values.operation_id import OperationId
 from ..lock_holders import name_blockers
-from ..protection.membership import current_caller
 from ..service_locks import KEY_TIMEOUT, KeyLocks, names_held_in
 
 if TYPE_CHECKING:
@@ -54,8 +53,6 @@ _LOG = logger("unanimity")
 _Offered = TypeVar("_Offered")
 # How long a cancelled caller waits for the outcome.
 _PATIENCE_SECONDS = 5.0
-# How long `enlist` waits for a protected block.
-_BLOCK_SECONDS = 30
 
 
 class Transaction:
@@ -81,7 +78,6 @@ class Transaction:
         self._request = request
         self._is_new = is_new
         self._has_begun = False
-        self._opener: object = None
         self._has_ended = False
         self._has_starts = False
         self._start_error: UnanimityError | None = None
@@ -215,7 +211,7 @@ class Transaction:
         name = name_in(self._service.stores, store)
         if self._locks is None:
             await self._service._ready()
-            self._locks = self._locks or KeyLocks(self._service, self.coordination_id, self._opener)
+            self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         key = checked_key(key, "key")
         try:
@@ -268,10 +264,6 @@ class Transaction:
         await self._service._ready()
         enlisted = EnlistedTransaction(connection)
         name = store_to_enlist(self._service.stores, store, enlisted.database)
-        if enlisted.database.name == "SQLite" and self._service._gate is not None:
-            # The connection will hold the write lock, and cannot tell which tables it changes.
-            self._locks = self._locks or KeyLocks(self._service, self.coordination_id, self._opener)
-            await self._locks.exclude_blocks(name, None, _BLOCK_SECONDS)
         await enlisted.begin(name, self._service.stores[name], may_repeat=not self._is_new)
         self._enlisted = enlisted
 
@@ -341,7 +333,7 @@ class Transaction:
                 "this transaction cannot be used in a workflow, because it would run again after "
                 "a restart; use `async with durable.transaction() as tx:` instead"
             )
-        self._has_begun, self._opener = True, current_caller()
+        self._has_begun = True
         if self._service._coordinator_if_ready() is None:
             await self._start_service()
         if (repairs := self._service._repairs) is not None and repairs.open:
@@ -362,7 +354,7 @@ class Transaction:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._has_ended, self._opener = True, None
+        self._has_ended = True
         try:
             if kind is not None:
                 return await self._roll_back()
@@ -464,12 +456,8 @@ class Transaction:
         if not self._is_new and await self._has_run_before():
             # This run waits for the first one, which may need the locks that this connection holds.
             await enlisted.leave()
-        tables = await enlisted.changed_tables() if self._has_protected_blocks() else None
         request = self._submission()
-        return await self._service._coordinate(request, (enlisted.store, enlisted.decide), tables)
-
-    def _has_protected_blocks(self) -> bool:
-        return (gate := self._service._gate) is not None and gate.is_used()
+        return await self._service._coordinate(request, (enlisted.store, enlisted.decide))
 
     async def _has_run_before(self) -> bool:
         try:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import time
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Sequence
@@ -34,12 +33,6 @@ _RESTART_SECONDS = 30.0
 _COMMITTED = (
     "SELECT 1 WHERE CASE WHEN $1::bigint < txid_snapshot_xmax(txid_current_snapshot()) "
     "THEN txid_status($1::bigint) = 'committed' END"
-)
-
-_CHANGED_TABLES = (
-    "SELECT CAST(json_agg(DISTINCT relname) AS text) FROM pg_locks JOIN pg_class c "
-    "ON c.oid = relation WHERE pid = pg_backend_pid() AND relkind = 'r' "
-    "AND mode NOT IN ('AccessShareLock', 'RowShareLock')"
 )
 
 # The transactions enlisted in this process, as returned by `Database.begin`.
@@ -154,18 +147,6 @@ class EnlistedTransaction:
             except Exception:
                 self._is_unchecked = True
         return isinstance(self.error, InvalidUse)
-
-    async def changed_tables(self) -> list[str] | None:
-        """Return the tables that the transaction has changed, if the database can tell."""
-        if self._open is None or self.error or self._connection.dialect == "sqlite":
-            return None
-        tables: list[str] = []
-        # An error aborts the transaction.
-        with self.noting_error(raises=False) as connection:
-            await self._tracked(connection.flush())
-            if found := await self._tracked(connection.row(_CHANGED_TABLES)):
-                tables = json.loads(found[0] or "[]")
-        return tables
 
     async def may_have_committed(self) -> bool:
         """Whether the user may have committed, on a connection that could not be checked."""

@@ -108,7 +108,8 @@ class Attempts:
 
     async def read_earlier(self) -> None:
         """Find out whether an attempt has committed. Waits for attempts that are still running."""
-        while not self.is_committed and (result := await self._status()) is not None:
+        status_of = self._service._status_of
+        while not self.is_committed and (result := await status_of(self._next_id())) is not None:
             await self._follow(result)
 
     async def run(
@@ -121,13 +122,6 @@ class Attempts:
                 await attempt()
 
         await retry(unless_committed, recover or self.recover)
-
-    async def _status(self) -> CoordinationResult | None:
-        status = await self._service._status_of(self._next_id())
-        if status is None or (gate := self._service._gate) is None or not gate.is_used():
-            return status
-        await gate.confirm(self._next_id(), self._service._default_timeout)
-        return await self._service._status_of(self._next_id())
 
     async def _follow(self, result: CoordinationResult) -> None:
         """Read the answer of an attempt that has committed, or else advance to the next id."""
@@ -163,7 +157,7 @@ class Attempts:
             finally:
                 # A cycle through the traceback would keep the function's variables alive.
                 del error
-        if (result := await self._status()) is not None:
+        if (result := await self._service._status_of(self._next_id())) is not None:
             # The result belongs to this attempt, or to another process retrying the same id.
             await self._follow(result)
         elif isinstance(error, TransactionAborted) and not error.retryable:

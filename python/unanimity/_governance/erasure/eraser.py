@@ -28,8 +28,7 @@ from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
-from ..._coordination.protection.recovery import without_blocks
-from ..._coordination.protection.storage import Storage
+from ..._coordination.older.blocks import Storage
 from ..._engine import Coordinator, changes_in
 from ..._exceptions import InvalidRequest, LockTimeout, StoreError, UnanimityError
 from ..._runtime.bridge import in_thread
@@ -63,7 +62,6 @@ _IDS_PER_BATCH = 200
 # Each round finds new data for as long as other callers keep writing about the person.
 _ROUNDS_MAX = 10
 _PURGES_MIN = 5
-# Protected blocks wait while an erasure retries.
 _PURGE_SECONDS_MAX = 10
 _PAUSE_SECONDS = 0.1
 # The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
@@ -626,13 +624,8 @@ async def erase(
     try:
         with place_of_erasure(service, table.name, person.text) as place:
             await service.start()
-            storage = Storage.at(Internals(service).journal_location())
-            if storage is not None and storage.slots():
-                # The erasure waits for protected blocks, so their writes must not wait for it.
-                place.stand_aside()
-            async with without_blocks(service, patience):
-                scope = Scope(service, person, stores, table, column, patience)
-                return await Eraser(scope, place).run()
+            scope = Scope(service, person, stores, table, column, patience)
+            return await Eraser(scope, place).run()
     finally:
         erasures.count += 1
 

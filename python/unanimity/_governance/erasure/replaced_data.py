@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ..._coordination.protection.storage import Storage, read_replaced
+from ..._coordination.older.blocks import Storage, read_replaced
 from ..._exceptions import JournalError
 from ..._runtime.system import sync_folder
 from .person import CERTAIN, POSSIBLE, Person
@@ -30,7 +30,7 @@ def erase_replaced(storage: Storage, person: Person) -> dict[str, str]:
             location = person.location("replaced", id)
             left[location] = (
                 f"data that a restore has replaced, and that may be about the person; review "
-                f"service.replaced_by({id!r}), and add {location!r} to confirmed= or checked="
+                f"{path}, and add {location!r} to confirmed= or checked="
             )
     return left
 

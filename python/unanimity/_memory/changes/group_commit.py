@@ -67,7 +67,7 @@ class GroupedChanges:
         """Wait until the change is in all stores. Raises the error if its coordination fails."""
         self._waiting.append(change)
         if self._work is None or self._work.done():
-            # It serves every caller, so it must not belong to this one's protected block.
+            # It serves every caller, so it must not inherit this one's context.
             self._work = Context().run(asyncio.ensure_future, self._run_groups())
         try:
             await change.done

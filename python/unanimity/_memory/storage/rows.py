@@ -13,7 +13,6 @@ from datetime import datetime, timezone
 from decimal import Decimal
 from typing import Any
 
-from ..._coordination.protection.catalog import describe
 from ..._exceptions import InvalidRequest
 from ..._governance.facts.links import Links, LinkTable
 from ..._governance.facts.owners import OwnerTable
@@ -42,6 +41,18 @@ _POSTGRES_COLUMNS = (
     "SELECT attname::text AS name, format_type(atttypid, atttypmod) AS type FROM pg_attribute "
     "WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''"
 )
+# The columns of a table that are unique by themselves.
+_UNIQUE_IN_SQLITE = """
+SELECT min(name) AS name FROM pragma_table_info(?) WHERE pk GROUP BY pk > 0 HAVING count(*) = 1
+UNION SELECT min(c.name) FROM pragma_index_list(?) i, pragma_index_info(i.name) c
+WHERE i."unique" AND NOT i.partial GROUP BY i.name HAVING count(*) = 1
+"""
+_UNIQUE_IN_POSTGRES = """
+SELECT attname::text AS name
+FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+WHERE indrelid = coalesce(to_regclass(quote_ident($1::text)), to_regclass($1::text))
+  AND indnkeyatts = 1 AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL
+"""
 
 
 class Rows:
@@ -83,10 +94,11 @@ class Rows:
     async def find_unique_index(self) -> None:
         """Set `has_unique_ids`."""
         table = self.table
-        facts = await describe(table.store, table.name if table.is_postgres else table.bare_name)
-        keys = [facts.primary_key or [], *facts.unique] if facts else []
-        columns = (it[0] for it in keys if len(it) == 1 and it[0])
-        self.has_unique_ids = table.bare_id.lower() in map(str.lower, columns)
+        if table.is_postgres:
+            rows = await table.store.fetch(_UNIQUE_IN_POSTGRES, [table.name])
+        else:
+            rows = await table.store.fetch(_UNIQUE_IN_SQLITE, [table.bare_name] * 2)
+        self.has_unique_ids = table.bare_id.lower() in (str(it["name"]).lower() for it in rows)
 
     def column(self, name: str) -> str:
         """Return the quoted column name for a fact field."""

@@ -28,7 +28,7 @@ from ..._base.workflow_names import (
     workflows_in,
 )
 from ..._coordination.dropped_work import items_in
-from ..._coordination.protection.storage import Storage
+from ..._coordination.older.blocks import Storage
 from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
@@ -256,17 +256,9 @@ def _blocks(location: str, alive: Collection[str]) -> Iterator[Stuck]:
     """Yield the protected blocks that are waiting to be restored."""
     storage = Storage.at(location)
     for record in storage.records().values() if storage else ():
-        from ..._coordination.protection.restoring import advice_for
-
         since = datetime.fromtimestamp(record.started_at, timezone.utc)
-        entry = partial(_entry, record.id, "aborting", since)
-        if record.problem is not None:
-            why = f"the block '{record.name}' was not restored: {record.problem}"
-            yield entry("operator", why, advice_for(record))
-        elif record.owner not in alive:
-            why = f"the process of the block '{record.name}' is dead"
-            step = f"{_how_to_take_over(record.stores)}: its parts will be restored"
-            yield entry("orphaned", why, step)
+        why = f"the block '{record.name}' was not restored"
+        yield _entry(record.id, "aborting", since, "operator", why, "check its stores")
 
 
 def _noted(

@@ -14,7 +14,6 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
-from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -26,7 +25,6 @@ from ..._exceptions import ConfigError
 from ..._values.capture import snapshot
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, ChromaOperations
-from ..part import Part
 from ..refusals import refusal_of_client
 from ..staged.area import KeyLocked
 from ..staged.duties import in_thread
@@ -117,8 +115,7 @@ class ChromaStore(PointStore):
     def collection(self) -> Any:
         """Chroma's own `Collection` object. The collection is created if it does not exist.
 
-        Writes through this object bypass transactions, so make them only inside a
-        `CoordinationService.protect` block.
+        Writes through this object bypass transactions, and no failure undoes them.
         """
         return self._client.get().get_or_create_collection(self._name)
 
@@ -136,21 +133,6 @@ class ChromaStore(PointStore):
 
     def _collection_name(self) -> str:
         return self._name
-
-    def _describe_collection(self, adopts: bool) -> dict[str, str | None]:
-        client, found = self._client.get(), self._existing()
-        settings = client.get_settings()
-        place = settings.chroma_server_host, settings.chroma_server_http_port, client.database
-        return {
-            "id": None if found is None else str(found.id),
-            "address": " ".join(str(it) for it in place if it),
-            "space": _space_of(found),
-        }
-
-    def _recreate_collection(self, described: Mapping[str, Any]) -> None:
-        if described.get("id") and self._existing() is None:
-            index = {"hnsw": {"space": described["space"]}} if described["space"] else None
-            self._client.get().get_or_create_collection(self._name, configuration=index)
 
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
@@ -327,42 +309,6 @@ class ChromaStore(PointStore):
         ):
             yield from keys
             offset += len(keys)
-
-    def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select vectors to pass to `CoordinationService.protect`.
-
-        `protect` saves a copy of the selected vectors, and restores them if the code in its `with`
-        block fails.
-
-        `where` selects the vectors by their payload. Give one value or a list of values for a
-        field, as in `{"by": "ann", "year": [2030, 2031]}`.
-        """
-        return Part(self, where={} if where is None else where)
-
-    def _collection_and_folder(self) -> tuple[str, str | None]:
-        settings = self._client.get().get_settings()
-        return self._name, settings.persist_directory if settings.is_persistent else None
-
-    def _points_where(
-        self, where: Mapping[str, Any], *, is_exact: bool
-    ) -> Iterator[tuple[str, Any]]:
-        """Yield keys and points. With `is_exact`, raise ValueError if a put would alter one."""
-        if (collection := self._existing()) is None:
-            return
-        get = partial(collection.get, where=_filter(where), limit=_RECORDS_PER_REQUEST)
-        fields = [*_FIELDS, "uris"]
-        offset = 0
-        while True:
-            found = _read(get, offset=offset, include=fields)
-            records = zip(*(found[name] for name in ("ids", *fields)), strict=True)
-            for key, vector, payload, document, uri in records:
-                if is_exact and uri is not None:
-                    raise ValueError(f"the URI of {key} would be lost; keep it in the metadata")
-                point = {"vector": vector, "payload": dict(payload or {})}
-                yield key, point if document is None else point | {"document": document}
-            if len(found["ids"]) < _RECORDS_PER_REQUEST:
-                return
-            offset += _RECORDS_PER_REQUEST
 
     async def nearest(
         self,

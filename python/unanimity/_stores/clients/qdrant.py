@@ -26,13 +26,11 @@ from ..._base.batches import batches, batches_by_size
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
-from ..._engine import without_secrets
 from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
 from .. import PrepareRequest, PrepareResult
 from ..lazy_client import Client, checked_text
 from ..operations import AddOperation, VectorOperations
-from ..part import Part
 from ..refusals import refusal_of, refusal_of_client, status_of
 from ..staged.area import Change, RefusedForNow
 from ..staged.duties import in_thread
@@ -144,8 +142,7 @@ class QdrantStore(PointStore):
     def client(self) -> Any:
         """The `QdrantClient`, for setup and queries.
 
-        Writes through this object bypass transactions, so make them only inside a
-        `CoordinationService.protect` block.
+        Writes through this object bypass transactions, and no failure undoes them.
         """
         return self._client.get()
 
@@ -326,17 +323,6 @@ class QdrantStore(PointStore):
             if offset is None:
                 return
 
-    def part(self, *, where: Mapping[str, Any] | None = None) -> Part:
-        """Select vectors to pass to `CoordinationService.protect`.
-
-        `protect` saves a copy of the selected vectors, and restores them if the code in its `with`
-        block fails.
-
-        `where` selects the vectors by their payload. Give one value or a list of values for a
-        field, as in `{"by": "ann", "year": [2030, 2031]}`.
-        """
-        return Part(self, where={} if where is None else where)
-
     def _collection_name(self) -> str:
         return self._collection
 
@@ -391,46 +377,6 @@ class QdrantStore(PointStore):
             with suppress(Exception):
                 self._add_identity()
         return super()._prepare(request)
-
-    def _describe_collection(self, adopts: bool) -> dict[str, str | None]:
-        if adopts and self._collection_id() == "":
-            self._add_identity()
-        options = self.client.init_options
-        place = (options.get(it) for it in ("location", "url", "host", "port"))
-        address = "" if self._is_local else " ".join(str(it) for it in place if it)
-        return {"id": self._collection_id(), "address": without_secrets(address)}
-
-    def _recreate_collection(self, described: Mapping[str, Any]) -> None:
-        """Only the application creates collections."""
-
-    def _collection_and_folder(self) -> tuple[str, str | None]:
-        return self._collection, self.client.init_options.get("path")
-
-    def _points_where(
-        self, where: Mapping[str, Any], *, is_exact: bool
-    ) -> Iterator[tuple[str, Any]]:
-        """Yield keys and points. With `is_exact`, raise ValueError if a put would alter one."""
-        offset = None
-        while True:
-            with self._client_lock:
-                points, offset = self.client.scroll(
-                    self._collection,
-                    self._filter(where) if where else None,
-                    limit=_POINTS_PER_REQUEST,
-                    offset=offset,
-                    with_vectors=True,
-                    consistency=self._models.ReadConsistencyType.MAJORITY,
-                )
-            for point in points:
-                key = _key_of(point)
-                if is_exact and (_id_of(key) != point.id or point.shard_key is not None):
-                    raise ValueError(
-                        f"the point {key} would be restored with another id or shard; use "
-                        "integers or lowercase UUIDs with hyphens as ids, and no shard keys"
-                    )
-                yield key, {"vector": _as_put(point.vector), "payload": _without_key(point.payload)}
-            if offset is None:
-                return
 
     async def nearest(
         self,

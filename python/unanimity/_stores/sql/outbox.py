@@ -8,7 +8,7 @@ because after the user's commit only an operator could fix it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 from ..._base.formatting import normalized_level
@@ -59,8 +59,6 @@ _SELECT_TABLE = (
 # The error codes for a missing table in PostgreSQL and in MySQL.
 _UNDEFINED_TABLE = "42P01"
 _NO_SUCH_TABLE = 1146
-BEFORE_WRITE: set[Callable[[str], None]] = set()
-"""The functions that are told the id of each request, in the context of its writer."""
 
 
 class SqlStore(Protocol):
@@ -111,8 +109,6 @@ async def write_intent(
     insert = _POSTGRES_INSERT if is_postgres else _INSERT
     if schemas:
         insert = insert.replace(_TABLE, await _table_in(driver, schemas), 1)
-    for note in BEFORE_WRITE.copy():
-        note(request.coordination_id)
     try:
         await driver.row(insert, *values)
     except Exception as error:

@@ -378,11 +378,6 @@ class Staging(ABC):
                 (token, token, keys, resource),
             )
 
-    def tokens_of(self, prefix: str) -> list[tuple[str, int]]:
-        """Return the resources that begin with a prefix, each with its token."""
-        select = f"SELECT resource, token FROM fences WHERE substr(resource, 1, {len(prefix)}) = ?"
-        return [(resource, int(token)) for resource, token in self._all(select, prefix)]
-
     def adopt(self, identity: int) -> None:
         """Record the identity of the store's data for new work. Unfinished work keeps its own."""
         if self.identity_for(None) == identity:

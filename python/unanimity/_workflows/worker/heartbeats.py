@@ -10,14 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
-from functools import partial
 from inspect import iscoroutine
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
-from ..._coordination.protection.membership import hold_back_checkpoint
 from ..._engine import CHECKPOINTS
 from ..._exceptions import ServiceClosed
 from ..._runtime.native_threads import native
@@ -150,8 +148,6 @@ class Heartbeats:
 
     def keep(self, checkpoint: Any) -> None:
         """Record a serialized checkpoint now, or when the next record is due."""
-        if hold_back_checkpoint(self._attempt, partial(self.keep, checkpoint)):
-            return
         with self._lock:
             has_timer = self._unrecorded is not _NOTHING
             self._unrecorded = checkpoint

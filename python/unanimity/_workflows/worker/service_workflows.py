@@ -22,7 +22,6 @@ from ..._base.log import logger
 from ..._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
 from ..._coordination.dropped_work import record_dropped
 from ..._coordination.internals import Internals
-from ..._coordination.protection.membership import generated_id, is_in_block
 from ..._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
@@ -58,7 +57,6 @@ from ..declarations.transaction_operations import (
     options_of,
 )
 from ..replay.code_fingerprints import is_same_definition
-from ..replay.context_variables import CURRENT_TASK
 from ..replay.error_policy import is_interruption
 from ..replay.legacy_messages import is_older_release_running, send_to_older_release
 from ..replay.recorded_values import is_same, plain
@@ -287,10 +285,8 @@ class Workflows:
         """Start a run, or find the existing one with this id. Returns once it is recorded."""
         known = self.checked(workflow)
         run_id, arguments = known.bind_start(args, kwargs, run_id)
-        run_id = run_id or generated_id(mint())
+        run_id = run_id or mint()
         await self.internals.ready()
-        if (gate := self.internals.gate) is not None:
-            await gate.before_run(run_id)
         if problem := await problem_with(locks_to_confirm()):
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
         metadata = known.metadata(arguments)
@@ -507,17 +503,6 @@ class Workflows:
         self._background.add(task)
         task.add_done_callback(ended)
 
-    def current_run(self) -> str | None:
-        """Return the id of the run whose step or transaction is calling."""
-        return None if (running := CURRENT_TASK.get(None)) is None else running.task.run_id
-
-    async def calls_with_effects(self, run_id: str) -> list[str]:
-        """Return the ids of a run's calls that may have changed something."""
-        from ..client.run_description import history_in
-
-        calls = (await history_in(self.service, run_id)).calls()
-        return [it.id_in(run_id) for it in calls if not it.is_read_only]
-
     async def returned_by(
         self, run_id: str, timeout: float | None
     ) -> tuple[CoordinationResult, list[Any]]:
@@ -532,9 +517,7 @@ class Workflows:
         try:
             if self._is_in_memory:
                 ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
-            elif (
-                timeout is None and driver is not None and not (is_in_projection() or is_in_block())
-            ):
+            elif timeout is None and driver is not None and not is_in_projection():
                 ended = await self.call(coordinator.wait_for, run_id)
             else:
                 ended = await service.wait_for(run_id, timeout)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from ...._base.formatting import command
 from ...._base.times import utc_time
 from ...._base.workflow_names import call_in, workflows_in
-from ...._coordination.protection.storage import ID_PREFIX
+from ...._coordination.older.blocks import ID_PREFIX
 from ...._workflows.client.dispatcher_listing import queue_of
 from ...control.stuck import Cause, OpenWork, Stuck, causes_of
 from ..html.actions import (
