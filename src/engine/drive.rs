@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use crate::journal::{Answer, Append, OpenCoordination};
 use crate::model::ids::CoordinationId;
-use crate::model::notes::UNDOABLE_KEY;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
@@ -322,10 +321,7 @@ impl EngineState {
                 at,
             });
         }
-        if is_end
-            && entry.machine.request().metadata.get(UNDOABLE_KEY).is_none()
-            && let Some(mut stores) = entry.machine.stores_with_markers()
-        {
+        if is_end && let Some(mut stores) = entry.machine.stores_with_markers() {
             let keeps =
                 |name: &_| core.ports.store(name).and_then(|it| core.attempt_for(&**it, at));
             stores.retain(|name| keeps(name).is_none());

@@ -1,9 +1,8 @@
 //! The engine's limits and timeouts, with their defaults.
 
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::engine::stores::outbox::OutboxGate;
 use crate::protocol::retry::Backoff;
 use crate::protocol::service_record::ServiceRecord;
 use crate::protocol::workflow::Settings;
@@ -61,8 +60,8 @@ pub struct Options {
     pub starts_without_stores: bool,
     /// What the service records about its lock manager. The engine adds the identities.
     pub service: Option<ServiceRecord>,
-    /// What the requests from outboxes must pass before they are submitted.
-    pub outbox_gate: Option<Arc<dyn OutboxGate>>,
+    /// While one of these paths exists, the requests for its store stay in their outboxes.
+    pub closed_stores: Vec<(String, PathBuf)>,
 }
 
 impl Default for Options {
@@ -90,7 +89,7 @@ impl Default for Options {
             recovery_wait: Duration::from_secs(10),
             starts_without_stores: false,
             service: None,
-            outbox_gate: None,
+            closed_stores: Vec::new(),
         }
     }
 }

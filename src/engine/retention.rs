@@ -217,17 +217,16 @@ impl Coordinator {
 
     /// Removes these coordinations with all of their parts, first from the stores and then from the
     /// journal. Responds with the number removed, and the ids of those that remain. Requests
-    /// that a caller can repeat leave tombstones, unless they `may_run_again`.
+    /// that a caller can repeat leave tombstones.
     pub fn remove(
         &self,
         ids: Vec<CoordinationId>,
-        may_run_again: bool,
         reply: Reply<Result<(u64, Vec<CoordinationId>), EngineError>>,
     ) {
         let history = History::of(&self.core);
         self.after_records(move |core| {
             core.ports.runtime.spawn_boxed(async move {
-                reply.send(history.remove(&ids, may_run_again).await);
+                reply.send(history.remove(&ids).await);
             });
         });
     }
@@ -392,7 +391,6 @@ impl History {
     async fn remove(
         &self,
         ids: &[CoordinationId],
-        may_run_again: bool,
     ) -> Result<(u64, Vec<CoordinationId>), EngineError> {
         let (journal, mut removal) = (&*self.journal, Removal::default());
         let found = with_parts(journal, ids).await?;
@@ -407,7 +405,7 @@ impl History {
             requests.extend(chosen);
         }
         // A repeat must find either the request or its tombstone at all times.
-        for some in found.chunks(PAGE).filter(|_| !may_run_again) {
+        for some in found.chunks(PAGE) {
             let core = Core::running(&self.core).ok_or(EngineError::Closed)?;
             let mut writes = Vec::new();
             for stored in some {

@@ -91,6 +91,8 @@ from .consistent_reads import ServiceReads
 from .fencing_tokens import explain_rejected_token, reset_tokens
 from .internals import Internals, waits_of
 from .lock_holders import with_blockers_named
+from .older.blocks import Block, Blocks
+from .older.closed_stores import export, refusal_of
 from .outcome_lookup import (
     add_recorded_cause,
     end_for_caller,
@@ -136,14 +138,20 @@ class _Default(str):
 
 
 DEFAULT_JOURNAL = _Default("unanimity.db")
-_IS_CHECKING = ContextVar("unanimity_is_checking_positions", default=False)
-"""Set in the task that checks the projections at the start, which cannot wait for itself."""
+_IS_CHECKING = ContextVar("unanimity_is_checking", default=False)
+"""Set in the task that runs the last stage of the start, which cannot wait for itself."""
 
 
-async def _look_at_positions(positions: PositionChecks, started: asyncio.Future[None]) -> None:
+async def _finish_start(
+    started: asyncio.Future[None], positions: PositionChecks, blocks: Blocks | None
+) -> None:
     _IS_CHECKING.set(True)
     await asyncio.wait([started])
-    if not (started.cancelled() or started.exception()):
+    if started.cancelled() or started.exception():
+        return
+    if blocks is not None:
+        await export(blocks)
+    if positions:
         await positions.look_at_start()
 
 
@@ -157,7 +165,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     """The alerting service that receives this service's alerts."""
 
     _workflows: WorkflowHost | None = None
-    # The last stage of the start, if there are projections to look at.
+    # The last stage of the start, if there are projections to check or blocks to export.
     _checking: asyncio.Future[Any] | None = None
     # Set once the start has finished.
     _repairs: Repairs | None = None
@@ -232,6 +240,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._wanted_by_deliveries: list[str] = []
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
+        self._unfinished_blocks: list[Block] = []
         self._reported_repeats: set[str] = set()
         self._draft_layers: dict[str, Any] = {}
         take_leases(self)
@@ -444,6 +453,14 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._collector_calls = CollectorCalls(self.metrics)
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
             self._settings["starts_without_stores"] = True
+        blocks = Blocks.at(self._journal_location())
+        self._unfinished_blocks = blocks.unfinished() if blocks else []
+        self._settings["closed_stores"] = [
+            (name, path)
+            for it in self._unfinished_blocks
+            for name in it.stores
+            for path in it.paths
+        ]
         self._coordinator = Coordinator(
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,
@@ -470,7 +487,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
         self._start_has_begun(started)
-        self._checking = run_later(_look_at_positions(positions, started)) if positions else None
+        due = blocks if blocks and blocks.need_export() else None
+        self._checking = (
+            run_later(_finish_start(started, positions, due)) if positions or due else None
+        )
         self._opened = loop.create_future()
         # `started` reports a failure.
         self._opened.add_done_callback(lambda it: it.cancelled() or it.exception())
@@ -597,6 +617,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
         coordinator = self._coordinator_if_ready() or await self._ready()
+        if blocks := self._unfinished_blocks:
+            enlisted = None if decider is None else decider[0]
+            if (refusal := await refusal_of(self, blocks, request, enlisted)) is not None:
+                self._refusals.note(refusal)
+                return refusal
         async with origin_of(self, request) as origin:
             future, active_id = origin.submit(self._submit, coordinator, request, decider)
             try:

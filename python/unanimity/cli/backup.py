@@ -20,7 +20,7 @@ from .. import _engine
 from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.paths import exists, is_dir
 from .._base.workflow_names import without_dispatchers
-from .._coordination.older.blocks import SAVED, Storage
+from .._coordination.older.blocks import SAVED, Blocks
 from .._exceptions import ConfigError
 from .._runtime.system import sync_file, sync_folder
 from .journal import open_journal
@@ -89,8 +89,9 @@ def _write(arguments: Namespace, draft: Path) -> tuple[str, Summary]:
             # Events published between the two copies are not published again.
             copy_database(Path(bus), Path(f"{draft}{BUS}"))
         summary = Summary(*reader.backup(str(draft)))
-    if (storage := Storage.at(journal)) is not None:
-        summary.open.extend(storage.copy_to(Storage(draft, is_backup=True)))
+    if (blocks := Blocks.at(journal)) is not None:
+        blocks.copy_to(Blocks(draft, is_backup=True))
+        summary.open.extend(it.id for it in blocks.unfinished())
     return shown_journal(journal), summary
 
 

@@ -25,7 +25,6 @@ from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows
 from .._config import CoordinationConfig, config_of
 from .._config.node import data_dir_of, has_cluster, known_node_id
 from .._coordination.internals import Internals
-from .._coordination.older.blocks import Storage
 from .._engine import ERASURE_NOTE_KEY
 from .._exceptions import ConfigError, ConsensusError
 from .._observe.history.export import pages
@@ -138,8 +137,6 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
             warn(f"the cluster keeps the decisions of the removed coordinations: {error}")
     with open_journal(journal) as reader:
         removed_count += _remove(reader, age, arguments.batch, began)
-        if (storage := Storage.at(journal)) is not None:
-            storage.remove_replaced(age)
         kept = reader.count_ended(age + time.monotonic() - began, True)
         given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0

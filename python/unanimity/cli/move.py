@@ -15,7 +15,7 @@ from contextlib import suppress
 from .._base.formatting import count_of
 from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.workflow_names import without_dispatchers
-from .._coordination.older.blocks import Storage
+from .._coordination.older.blocks import Blocks
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
 from .journal import existing_journal, open_reader
@@ -71,11 +71,8 @@ def _check(arguments: Namespace) -> None:
         raise UsageError("--cancel and --copy-only are mutually exclusive")
     if is_postgres_journal(old) or is_in_cluster(old):
         raise ConfigError(f"{shown_journal(old)} is not a file; only a file journal can be moved")
-    if not (arguments.cancel or arguments.copy_only) and Storage(old).records():
-        raise ConfigError(
-            f"{old} has open protected blocks, which require a journal in a file; let a service "
-            "finish or restore them first"
-        )
+    if not (arguments.cancel or arguments.copy_only) and (blocks := Blocks(old).unfinished()):
+        raise ConfigError(f"cannot move the journal: {blocks[0].problem}; {blocks[0].remedy}")
 
 
 def _begin(arguments: Namespace) -> tuple[JournalMove, str]:

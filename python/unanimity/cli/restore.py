@@ -17,7 +17,7 @@ from .._base.journal_address import is_postgres_journal, refuse_address, shown_j
 from .._base.paths import exists, is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of, known_node_id
-from .._coordination.older.blocks import SAVED, Storage
+from .._coordination.older.blocks import SAVED, Blocks
 from .._exceptions import ConfigError, JournalError
 from .._runtime.system import is_locked, sync_folder
 from .backup import BUS, Summary, copy_database, refuse_node_folder, write_file
@@ -129,16 +129,16 @@ def _restore_file(backup: Path, target: Path) -> tuple[Summary, Path | None]:
 
 
 def _restore_blocks(backup: Path, target: Path, replaced: Path | None) -> list[str]:
-    """Park the protected blocks of both journals, since either may have left the stores torn."""
-    storage = Storage(target)
-    Storage(backup, is_backup=True).copy_to(storage)
+    """Keep the protected blocks of both journals, since either may have left the stores torn."""
+    blocks = Blocks(target)
+    Blocks(backup, is_backup=True).copy_to(blocks)
     # A copy that was made with other tools has the layout of a journal.
-    Storage(backup).copy_to(storage)
+    Blocks(backup).copy_to(blocks)
     if replaced is not None:
-        Storage(replaced / target.name).copy_to(storage)
-    for folder in filter(exists, (storage.copies, Path(f"{target}-log"))):
+        Blocks(replaced / target.name).copy_to(blocks)
+    for folder in filter(exists, (blocks.saved, blocks.log, *blocks.exports())):
         give_to_owner_of(target, folder)
-    return [it.id for it in storage.records().values()]
+    return [it.id for it in blocks.unfinished()]
 
 
 def _check_not_in_use(journal: Path) -> None:

@@ -5,17 +5,15 @@
 //! other result, such as a journal outage, the store resubmits it to the engine. Invariant: the
 //! engine owns its stores, so an outbox holds only a weak reference to the engine.
 
-use std::any::Any;
-use std::fmt::Debug;
 use std::sync::{Arc, Weak};
 
-use crate::base::reply::{LOST, Lost, Reply};
+use crate::base::reply::Reply;
 use crate::base::waits::Waits;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::CoordinationRequest;
+use crate::participants::Participant;
 use crate::participants::outbox::{Acceptance, OutboxSink};
-use crate::participants::{Attachment, Participant};
 
 use crate::engine::core::{Core, Message};
 use crate::engine::error::EngineError;
@@ -35,36 +33,6 @@ const CAUSED_BY_SERVICE: [&str; 8] = [
 
 /// An abort before the begin record that would recur on every retry, because streams only grow.
 const FINAL_ABORT: &str = "transaction.aborted.version";
-
-/// Holds back the requests whose data the application is changing with its own clients.
-pub trait OutboxGate: Debug + Send + Sync {
-    /// Decides whether a request may be submitted now. It must not block.
-    fn pass(&self, request: Arc<CoordinationRequest>, reply: Reply<Passage>);
-}
-
-/// The response of an [`OutboxGate`].
-pub enum Passage {
-    /// Submit the request, to which the gate may have added internal metadata, with this
-    /// attachment. Keep the guard until the outbox has an answer.
-    Open(Arc<CoordinationRequest>, Option<Attachment>, Box<dyn Any + Send>),
-    /// Leave the request in the outbox, for this reason.
-    Closed(String),
-}
-
-impl Debug for Passage {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Open(..) => formatter.write_str("Open"),
-            Self::Closed(reason) => write!(formatter, "Closed({reason})"),
-        }
-    }
-}
-
-impl Lost for Passage {
-    fn lost() -> Self {
-        Self::Closed(LOST.to_owned())
-    }
-}
 
 struct Sink(Weak<Core>);
 
@@ -88,34 +56,17 @@ impl OutboxSink for Sink {
 
     fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>) {
         let Some(core) = self.0.upgrade() else { return reply.send(service_gone()) };
-        let request = Arc::new(request);
-        let Some(gate) = &core.ports.options.outbox_gate else {
-            return submit(&core, request, None, reply);
-        };
-        let core = Weak::clone(&self.0);
-        let passed = move |passage| match (passage, core.upgrade()) {
-            (Passage::Closed(reason), _) => reply.send(Acceptance::Later(reason)),
-            (Passage::Open(..), None) => reply.send(service_gone()),
-            (Passage::Open(request, attachment, guard), Some(core)) => {
-                let reply = reply.from_answer(move |acceptance| {
-                    drop(guard);
-                    acceptance
-                });
-                submit(&core, request, attachment, reply);
+        for (store, path) in &core.ports.options.closed_stores {
+            if request.stores.iter().any(|it| it.as_str() == store) && path.exists() {
+                let reason =
+                    format!("'{store}' accepts no changes while {} exists", path.display());
+                return reply.send(Acceptance::Later(reason));
             }
-        };
-        gate.pass(request, Reply::new(passed));
+        }
+        let request = Arc::new(request);
+        let waiter = acceptance_waiter(Arc::downgrade(&core), Arc::clone(&request), reply);
+        core.submit(request, (None, None), waiter, false);
     }
-}
-
-fn submit(
-    core: &Arc<Core>,
-    request: Arc<CoordinationRequest>,
-    attachment: Option<Attachment>,
-    reply: Reply<Acceptance>,
-) {
-    let waiter = acceptance_waiter(Arc::downgrade(core), Arc::clone(&request), reply);
-    core.submit(request, (attachment, None), waiter, false);
 }
 
 /// Returns a waiter that accepts or rejects the request based on its first certain result.

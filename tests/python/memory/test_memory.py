@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import date
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -31,6 +32,8 @@ from unanimity import (
     TransactionAborted,
 )
 from unanimity._governance.erasure.eraser import Eraser
+from unanimity._memory.storage.rows import Rows
+from unanimity._tables import Table
 from unanimity.memory import Fact, Memory
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
@@ -544,3 +547,22 @@ def test_the_example_tells_its_story() -> None:
         "erased: {'rows': 3, 'vectors': 3} []\n"
         "in the end: rows ['3'], embeddings ['3']\n"
     )
+
+
+@pytest.mark.parametrize("parts", [sqlite_parts, postgres_parts])
+async def test_only_a_key_on_the_id_alone_counts_as_unique(parts, tmp_path, postgres):
+    rows = parts(tmp_path, postgres)["rows"]
+    keys = {
+        "PRIMARY KEY (id)": True,
+        "UNIQUE (id)": True,
+        "PRIMARY KEY (id, text)": False,
+        "UNIQUE (id, text)": False,
+        "UNIQUE (text)": False,
+    }
+    async with CoordinationService({"rows": rows}, journal="memory:") as service:
+        for number, (key, is_unique) in enumerate(keys.items()):
+            async with service.transaction() as tx:
+                tx.on(rows).execute(f"CREATE TABLE t{number} (id TEXT, text TEXT, {key})")
+            found = SimpleNamespace(table=Table(rows, f"t{number}.id"))
+            await Rows.find_unique_index(found)
+            assert found.has_unique_ids is is_unique, key

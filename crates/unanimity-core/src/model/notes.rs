@@ -92,9 +92,8 @@ pub(crate) const DERIVED_VERSION_KEY: &str = "unanimity.derived_version";
 /// The `metadata` key that marks a saga whose pivot is compensated by its store.
 pub const REVERSIBLE_PIVOT_KEY: &str = "unanimity.reversible_pivot";
 
-/// The `metadata` key that marks a request of a protected block. A restore may free its id, and a
-/// delayed removal of its markers would then delete those of the next request with that id.
-pub const UNDOABLE_KEY: &str = "unanimity.undoable";
+/// The `metadata` key with which 0.4.0 and 0.5.0 marked a request of a protected block.
+const UNDOABLE_KEY: &str = "unanimity.undoable";
 
 /// The `metadata` key that marks a [`CoordinationRequest::withdrawn`] request.
 const WITHDRAWN_KEY: &str = "unanimity.withdrawn";

@@ -3,7 +3,6 @@
 pub(super) mod answers;
 pub(super) mod call;
 pub(super) mod enlisted;
-pub(super) mod outbox_gate;
 pub(super) mod ports;
 mod prepare_health;
 pub(super) mod python_store;

@@ -27,7 +27,6 @@ use unanimity::participants::Attachment;
 
 use crate::callbacks::call::Caller;
 use crate::callbacks::enlisted::EnlistedTransaction;
-use crate::callbacks::outbox_gate::PythonGate;
 use crate::callbacks::ports::{PythonAlerting, PythonListeners};
 use crate::events::EventBus;
 use crate::observe::metric_values::{self, Sources};
@@ -158,13 +157,10 @@ impl Coordinator {
         #[cfg(not(feature = "wheel"))]
         let node = None;
         let counts = is_measured.then(|| Arc::clone(&tally) as Arc<dyn Observer>).into_iter();
-        let gate = config.get_item("outbox_gate")?.filter(|gate| !gate.is_none());
-        let gate = gate.map(|gate| PythonGate::adapt(&shared, &gate)).transpose()?;
-        let outbox_gate = gate.map(|gate| Arc::new(gate) as _);
         let arguments = StartArguments {
             journal: journal.unwrap_or_default(),
             journal_options: start::journal_options(config)?,
-            options: engine::Options { outbox_gate, ..start::options(config)? },
+            options: start::options(config)?,
             stores: named,
             native_stores,
             decider,
@@ -571,20 +567,13 @@ impl Coordinator {
 
     /// Removes finished coordinations with their parts. Completes the future with their number, and
     /// the ids that remain.
-    #[pyo3(signature = (ids, future, may_run_again = false))]
-    fn remove(
-        &self,
-        py: Python<'_>,
-        ids: Vec<String>,
-        future: Py<PyAny>,
-        may_run_again: bool,
-    ) -> PyResult<()> {
+    fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
         let make = |py: Python<'_>, done: (u64, Vec<CoordinationId>)| {
             let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
             Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
         };
-        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, may_run_again, reply))
+        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, reply))
     }
 
     /// Rewrites the journal's file without its free space.

@@ -257,6 +257,7 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
         announces_retention: number(config, "announces_retention")?.unwrap_or(true),
         journal_values_max: number(config, "journal_values_max_bytes")?,
         starts_without_stores: number(config, "starts_without_stores")?.unwrap_or(false),
+        closed_stores: number(config, "closed_stores")?.unwrap_or_default(),
         ..default
     })
 }

@@ -255,24 +255,6 @@ impl NativeStore {
         self.ask(bridge, future, none, |reply| self.store.lower_tokens(floor, reply))
     }
 
-    /// The identity that the store had when it was opened, if it has recorded one.
-    fn created_at(&self, py: Python<'_>) -> PyResult<Option<i64>> {
-        self.open(py)?;
-        Ok(self.store.created_at().map(|at| at.0))
-    }
-
-    /// Opens the store again after its own files were deleted: as a store of a journal, or else for
-    /// use without a service.
-    fn reopen(&self, py: Python<'_>, journal_and_name: Option<(String, String)>) -> PyResult<()> {
-        self.check_process(py)?;
-        let (journal, name) =
-            journal_and_name.unwrap_or_else(|| ("standalone".to_owned(), self.name.clone()));
-        let journal = ClusterId::new(&journal).map_err(|it| errors::invalid(py, it))?;
-        let name = StoreName::new(&name).map_err(|it| errors::invalid(py, it))?;
-        let opened = py.detach(|| self.store.attach(&journal, &name));
-        opened.map_err(|error| errors::of_store(py, &self.name, &error))
-    }
-
     /// Lets `fetch` run without creating the store's own tables.
     fn skip_set_up(&self) {
         *lock(&self.attached) = true;

@@ -1,488 +1,284 @@
-"""The files of protected blocks.
+"""Reads the files of protected blocks, which releases 0.3.0 to 0.5.0 wrote, and exports them.
 
-An open block has a *record* in the journal's log folder, and a *copy* in the folder `-saved`. They
-are separate so that the loss of that folder is noticed. Invariants: a copy is durable before its
-record, and outlasts it; removing the record ends the block; both change only under the name's
-*claim*, a file lock, which a live process cannot lose.
-
-Version 0.3.0 reads both, and rejects a record with other fields. What it does not know is therefore
-in the *facts* of the copy, and in the block's *ledger*.
+An unfinished block has a *record* in the journal's log folder, and a *copy* of its data in the
+folder `-saved`. Its *export* is a folder of ordinary files next to the journal. Invariants: the
+export is complete and durable before the record is removed; no store is read or changed.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import sys
+import re
+import shutil
+import struct
 import time
 import zlib
-from base64 import b64encode
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
-from functools import lru_cache, partial
+from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
-from itertools import chain
 from pathlib import Path
-from shutil import copyfileobj
-from typing import IO, Any
+from typing import Any
+from urllib.parse import quote
 
 from ... import _engine
-from ..._base.contexts import contextmanager
 from ..._base.journal_address import is_postgres_journal
-from ..._base.paths import is_dir
-from ..._exceptions import JournalError
+from ..._base.paths import exists
 from ..._runtime.system import sync_file, sync_folder
 
 SAVED = "-saved"
 ID_PREFIX = "unanimity.block-"
-RESTORE_PREFIX = "unanimity.restore-"
-_HEADER = b"unanimity block 1\n"
-_HEADER_BYTES = len(_HEADER) + len("01234567\n")
-# A multiple of three, so that each chunk can be encoded separately in Base64.
-_CHUNK_BYTES = 3 << 18
-_FROM_BACKUP = (
-    "the journal was restored from a backup, so the block may have succeeded, and its copy may "
-    "undo later changes and erasures"
-)
-
-
-@dataclass
-class Record:
-    """An open block."""
-
-    id: str
-    name: str
-    owner: str = ""
-    """The instance id of its service."""
-    started_at: float = 0
-    stores: list[str] = field(default_factory=list)
-    transaction: str | None = None
-    """The id of the latest restore, which is recorded before that is submitted."""
-    is_preliminary: bool = False
-    """Whether more must be restored after that transaction."""
-    problem: str | None = None
-    is_held: bool = False
-    """Whether only an operator may restore it."""
-
-
-@dataclass
-class SavedPart:
-    """A part as it was before its block."""
-
-    store: str
-    selection: dict[str, Any]
-    locations: list[str]
-    layout: Any
-    values: dict[str, Any]
-    """The bytes of each key, or a `Content`. Those that are read back are always the latter."""
-
-
-@dataclass
-class Head:
-    """What a copy says about its block."""
-
-    parts: list[SavedPart] = field(default_factory=list)
-    facts: dict[str, Any] = field(default_factory=dict)
+_MANIFEST = "block.json"
+# The files through which processes announced their blocks and requests. Some contain keys.
+_NOTICES = (".claim", ".entry", ".owner", ".board", ".erasing", "outbox.lock")
+# What a missing or damaged file can cause.
+_UNREADABLE = (FileNotFoundError, ValueError, LookupError, TypeError, struct.error)
+_LOCK_POLL_SECONDS = 0.05
+_to_json = partial(json.dumps, ensure_ascii=False)
 
 
 @dataclass(frozen=True)
-class Content:
-    """Bytes that are read only when they are needed, a chunk at a time."""
+class Block:
+    """An unfinished block, before or after its export."""
 
-    size: int
-    chunks: Callable[[], Iterator[bytes]]
+    id: str
+    name: str
+    stores: list[str]
+    started_at: float
+    exported_at: float
+    folder: Path
+    record: Path | None = None
+    """The record, if the block had not been exported when it was read."""
 
-    def __len__(self) -> int:
-        return self.size
+    @property
+    def paths(self) -> list[Path]:
+        """What keeps its stores closed. An export precedes the removal of its record."""
+        return [self.folder] if self.record is None else [self.record, self.folder]
 
+    @property
+    def problem(self) -> str:
+        """What has happened, and where the copy is."""
+        where = "is in" if exists(self.folder) else "will be exported, when a service starts, to"
+        return (
+            f"the protected block '{self.name}' of an earlier release did not finish, so new "
+            f"requests cannot change its stores ({', '.join(self.stores) or 'unknown'}); the data "
+            f"from before the block {where} {self.folder}"
+        )
 
-def chunks_of(file: IO[bytes], size: int, problem: str) -> Iterator[bytes]:
-    """Yield the next `size` bytes of a file. Raises OSError if it has fewer."""
-    for start in range(0, size, _CHUNK_BYTES):
-        if len(chunk := file.read(wanted := min(_CHUNK_BYTES, size - start))) < wanted:
-            raise OSError(problem)
-        yield chunk
-
-
-# The lock files whose names no later owner takes.
-_USED_ONCE = (".board", ".owner", ".erasing")
-
-
-class Claim:
-    """A file lock whose file is removed with it."""
-
-    def __init__(self, path: Path) -> None:
-        """Take no lock yet."""
-        self._path = path
-        self._lock: _engine.LockFile | None = None
-
-    def take(self) -> bool:
-        """Try to take the lock."""
-        # This creates the file with the permissions of its folder.
-        _engine.LockFile(self._path)
-        with (
-            suppress(FileNotFoundError, *_errors_of_removal()),
-            self._path.open("rb", buffering=0) as before,
-        ):
-            lock = _engine.LockFile(self._path)
-            # The previous holder may have removed the file in the meantime.
-            if lock.try_lock() and os.path.samestat(os.fstat(before.fileno()), self._path.stat()):
-                self._lock = lock
-        return self._lock is not None
-
-    def is_held(self) -> bool:
-        """Whether another owner holds the lock. If not, this removes its file."""
-        is_taken = False
-        with suppress(*_errors_of_removal()):
-            is_taken = self.take()
-        self.release()
-        return not is_taken
-
-    def release(self) -> None:
-        """Release the lock, if it is held."""
-        if (lock := self._lock) is not None:
-            self._lock = None
-            # Windows cannot reopen a file whose removal is pending.
-            if sys.platform != "win32" or self._path.suffix in _USED_ONCE:
-                with suppress(*_errors_of_removal()):
-                    self._path.unlink(missing_ok=True)
-            lock.unlock()
+    @property
+    def remedy(self) -> str:
+        """What an operator must do."""
+        return (
+            f"compare the stores with {self.folder}, and copy back what you need; deleting that "
+            "folder ends the refusal"
+        )
 
 
-def _errors_of_removal() -> list[type[OSError]]:
-    """Windows denies access to a file that is being removed, and the removal of an open one."""
-    return [PermissionError] if sys.platform == "win32" else []
-
-
-@lru_cache(maxsize=4096)
-def slot_of(name: str) -> str:
-    """Return the stem of the files of a block's name."""
-    return f"block-{sha256(name.encode()).hexdigest()[:32]}"
-
-
-class Storage:
-    """The blocks of one journal, or of one backup."""
+class Blocks:
+    """The files of the blocks of one journal, or of one backup."""
 
     def __init__(self, journal: str | Path, *, is_backup: bool = False) -> None:
-        """Create nothing yet."""
-        self.journal = Path(journal).resolve()
-        self.copies = Path(f"{self.journal}{SAVED}")
-        self.log = self.copies if is_backup else Path(f"{self.journal}-log")
-        self.outbox_lock = self.log / "outbox.lock"
-        self._is_folder_synced = False
+        """Read nothing yet."""
+        self._journal = Path(journal).resolve()
+        self.saved = Path(f"{self._journal}{SAVED}")
+        self.log = self.saved if is_backup else Path(f"{self._journal}-log")
+        self._prefix = self.saved / "export-" if is_backup else Path(f"{self._journal}-export-")
 
     @classmethod
-    def at(cls, location: str | None) -> Storage | None:
-        """Return the storage of a journal, or None if that is not a file."""
-        if location in (None, "memory:") or is_postgres_journal(str(location)):
+    def at(cls, location: str | None) -> Blocks | None:
+        """Return those of a journal, or None if that is not a file."""
+        if location is None or location == "memory:" or is_postgres_journal(location):
             return None
-        return None if os.path.isdir(str(location)) else cls(str(location))  # noqa: PTH112
+        return None if os.path.isdir(location) else cls(location)  # noqa: PTH112
 
-    def claim(self, slot: str) -> Claim:
-        """Return the claim of a name."""
-        return Claim(self.log / f"{slot}.claim")
+    def exports(self, ending: str = "[0-9a-f]{12}") -> list[Path]:
+        """Return the folders of the exports."""
+        return _matching(self._prefix.parent, re.escape(self._prefix.name) + ending)
 
-    def erasure(self, id: str) -> Claim:
-        """Return the lock that shows that an erasure is running."""
-        return Claim(self.log / f"{id}.erasing")
+    def leftovers(self) -> list[Path]:
+        """Return all that may contain the application's data, such as what restores replaced."""
+        return [*self.exports(".*"), *_matching(self.saved, r".*(?<!\.undone)")]
 
-    def is_erasing(self) -> bool:
-        """Whether any process is running an erasure."""
-        return any(Claim(it).is_held() for it in files_in(self.log, ".erasing"))
+    def unfinished(self) -> list[Block]:
+        """Return the blocks that have a record or an export."""
+        found = [it for it in map(self._recorded, self._records()) if it is not None]
+        known = {it.folder for it in found}
+        return found + [_exported(it) for it in self.exports() if it not in known]
 
-    def slots(self) -> set[str]:
-        """Return the slots that have any file, even if only a crash has left it."""
-        own = files_in(self.log, ".open", ".claim") + files_in(self.copies, ".copy", ".draft")
-        return {it.stem for it in own}
+    def _records(self) -> list[Path]:
+        return _matching(self.log, r"block-.*\.open")
 
-    def has_blocks(self) -> bool:
-        """Whether any block is open or waiting."""
-        return bool(names_in(self.log, ".open", ".entry"))
+    def _notices(self) -> list[Path]:
+        return _matching(self.log, f".*({'|'.join(map(re.escape, _NOTICES))})")
 
-    def records(self, *, except_names: Iterable[str] = ()) -> dict[str, Record]:
-        """Return the open blocks by slot."""
-        slots = {it.removesuffix(".open") for it in names_in(self.log, ".open")}
-        slots.difference_update(map(slot_of, except_names))
-        return {it: record for it in slots if (record := self.record(it))}
-
-    def record(self, slot: str) -> Record | None:
-        """Return the open block of a name."""
+    def _recorded(self, record: Path) -> Block | None:
+        fields = {"id": f"unanimity.{record.stem}", "name": record.stem, "started_at": 0}
         try:
-            return Record(**json.loads(_read(self.log / f"{slot}.open")))
+            fields = json.loads(_content_of(record))
         except FileNotFoundError:
             return None
-        except JournalError as error:
-            return Record(f"unanimity.{slot}", slot, problem=str(error), is_held=True)
+        except ValueError:
+            with suppress(*_UNREADABLE):
+                index, _ = _copy_in(self.saved / f"{record.stem}.copy")
+                fields["stores"] = list(dict.fromkeys(it["store"] for it in index["parts"]))
+        folder = Path(f"{self._prefix}{sha256(str(fields['id']).encode()).hexdigest()[:12]}")
+        exported_at = _exported(folder).exported_at
+        return _block_of({**fields, "exported_at": exported_at}, folder, record)
 
-    def write_record(self, slot: str, record: Record) -> None:
-        """Durably open a block, or update it."""
-        _write(self.log / f"{slot}.open", slot, [json.dumps(asdict(record)).encode()])
+    def need_export(self) -> bool:
+        """Whether `export` has anything to do."""
+        return bool(self._records() or self._notices())
 
-    def copy_of(self, slot: str) -> Path:
-        """Return the file with a block's copy."""
-        return self.copies / f"{slot}.copy"
-
-    def begin(self, slot: str, record: Record, head: Head) -> None:
-        """Durably save the parts, and open their block."""
-        self.make_folder()
-        index = [
-            {
-                **vars(part),
-                "selection": _engine.values_to_json(part.selection, "the part"),
-                "values": {key: len(value) for key, value in part.values.items()},
-            }
-            for part in head.parts
-        ]
-        line = json.dumps({"id": record.id, "parts": index, "facts": head.facts}, default=vars)
-        values = (value for part in head.parts for value in part.values.values())
-        chunks = chain.from_iterable(it.chunks() if type(it) is Content else [it] for it in values)
-        _write(self.copy_of(slot), slot, chain([line.encode(), b"\n"], chunks))
-        self.write_record(slot, record)
-
-    def saved(self, slot: str, record: Record) -> Head:
-        """Read a block's copy. Raises JournalError unless it is intact."""
+    def export(self) -> None:
+        """Export the blocks that have a record. No process of an earlier release may be running."""
+        lock = _engine.LockFile(self.log / "export.lock")
+        while not lock.try_lock():
+            time.sleep(_LOCK_POLL_SECONDS)
         try:
-            _check(path := self.copy_of(slot))
-            return _head_of(path, record)
-        except FileNotFoundError:
-            raise JournalError(f"its copy {path} is missing") from None
-
-    def head(self, slot: str, record: Record) -> Head:
-        """Like `saved`, but cheap. The result is empty or unverified if the copy is damaged."""
-        try:
-            return _head_of(self.copy_of(slot), record)
-        except (FileNotFoundError, JournalError, ValueError, LookupError, TypeError):
-            return Head()
-
-    def loaded(self, slot: str, head: Head, part: SavedPart) -> dict[str, bytes]:
-        """Read all values of one part of a copy."""
-        later = head.parts[next(at for at, it in enumerate(head.parts) if it is part) :]
-        with self.copy_of(slot).open("rb") as file:
-            file.seek(-sum(len(it) for one in later for it in one.values.values()), os.SEEK_END)
-            return {key: file.read(len(it)) for key, it in part.values.items()}
-
-    def end(self, slot: str, id: str | None = None) -> None:
-        """Durably end a block, and discard its copy."""
-        for ending in ("open", "draft"):
-            (self.log / f"{slot}.{ending}").unlink(missing_ok=True)
-        sync_folder(self.log)
-        for ending in ("copy", "draft"):
-            (self.copies / f"{slot}.{ending}").unlink(missing_ok=True)
-        if id is not None:
-            self._ledger_of(id).unlink(missing_ok=True)
-
-    def _ledger_of(self, id: str) -> Path:
-        return self.copies / f"{id}.ledger"
-
-    def add_to_ledger(self, id: str, line: dict[str, Any]) -> None:
-        """Durably append to the ledger of a block. Any process may do so."""
-        with opened_like_folder(self._ledger_of(id), "ab") as file:
-            # The first line break ends whatever a crash has left.
-            file.write(b"\n%s\n" % json.dumps(line).encode())
-            file.flush()
-            sync_file(file.fileno())
-        sync_folder(self.copies)
-
-    def ledger(self, id: str) -> list[dict[str, Any]]:
-        """Return the complete lines of a block's ledger."""
-        lines = []
-        with suppress(FileNotFoundError):
-            for line in self._ledger_of(id).read_bytes().splitlines():
-                with suppress(ValueError):
-                    lines.append(json.loads(line))
-        return lines
-
-    def remove_unused_ledgers(self) -> None:
-        """Remove the ledgers that have outlasted their blocks."""
-        if paths := files_in(self.copies, ".ledger"):
-            used = {it.id for it in self.records().values()}
-            for path in (it for it in paths if it.stem not in used):
+            for record in self._records():
+                if (block := self._recorded(record)) is not None:
+                    self._export(block, record)
+            for path in self._notices():
                 path.unlink(missing_ok=True)
+        finally:
+            lock.unlock()
 
-    def _mark_of(self, id: str) -> Path:
-        return self.copies / _mark_name(id)
-
-    def is_marked(self, id: str) -> bool:
-        """Whether `undone_mark` would find a mark."""
-        return os.access(f"{self.copies}/{_mark_name(id)}", os.F_OK)
-
-    def has_marks(self) -> bool:
-        """Whether any id has a mark."""
-        return bool(names_in(self.copies, ".undone"))
-
-    def mark_undone(self, slot: str, id: str, began_at: str) -> None:
-        """Durably mark the coordination that began at this time as undone."""
-        _write(self._mark_of(id), slot, [began_at.encode()])
-
-    def undone_mark(self, id: str) -> str | None:
-        """Return the argument of `mark_undone`, if there is a mark."""
-        try:
-            return _read(self._mark_of(id)).decode()
-        except FileNotFoundError:
-            return None
-
-    def unmark_undone(self, id: str) -> None:
-        """Remove a mark."""
-        self._mark_of(id).unlink(missing_ok=True)
-
-    def keep_replaced(self, slot: str, id: str, operations: list[dict[str, Any]]) -> None:
-        """Durably store the operations that reverse the restore with this transaction id."""
-        _write(self.copies / f"{id}.replaced", slot, _as_json(operations))
-
-    def replaced(self) -> dict[str, Path]:
-        """Return the files of replaced data, by the ids of their restores."""
-        return {it.stem: it for it in files_in(self.copies, ".replaced")}
-
-    def remove_replaced(self, age_seconds: float) -> None:
-        """Remove the data that was replaced, and the marks that were made, before this time."""
-        for path in files_in(self.copies, ".replaced", ".undone"):
+    def _export(self, block: Block, record: Path) -> None:
+        copy, ledger = self.saved / f"{record.stem}.copy", self.saved / f"{block.id}.ledger"
+        if not exists(block.folder):
+            draft = self._new_draft(block.folder)
+            facts: dict[str, Any] = {
+                it: getattr(block, it) for it in ("id", "name", "stores", "started_at")
+            }
+            try:
+                facts["parts"] = _write_parts(copy, draft)
+            except _UNREADABLE as error:
+                facts["problem"] = f"the copy cannot be read: {error}"
+                with suppress(FileNotFoundError):
+                    _write(draft / "damaged.copy", copy.read_bytes())
             with suppress(FileNotFoundError):
-                if path.stat().st_mtime < time.time() - age_seconds:
-                    path.unlink()
+                _write(draft / "requests.jsonl", ledger.read_bytes())
+            _write(draft / _MANIFEST, json.dumps({**facts, "exported_at": time.time()}).encode())
+            _publish(draft, block.folder)
+        record.unlink()
+        sync_folder(self.log)
+        copy.unlink(missing_ok=True)
+        ledger.unlink(missing_ok=True)
 
-    def has_leftovers(self) -> bool:
-        """Whether there is anything to recover or to remove."""
-        endings = ".open", ".claim", ".entry", ".owner"
-        return bool(files_in(self.log, *endings) or next(self.copies.glob("*"), None))
+    def _new_draft(self, folder: Path) -> Path:
+        shutil.rmtree(draft := Path(f"{folder}.part"), ignore_errors=True)
+        _engine.make_private_folder(draft, self._journal)
+        return draft
 
-    def copy_to(self, other: Storage) -> list[str]:
-        """Copy the replaced data and the open blocks, which are held there. Returns their ids."""
-        records = self.records()
-        for path in [
-            *files_in(self.copies, ".replaced", ".undone", ".ledger"),
-            *map(self.copy_of, records),
-        ]:
-            other.make_folder()
-            # A block may end at any time. If it has not, its record reports the missing copy.
-            with suppress(FileNotFoundError):
-                written_at = path.stat().st_mtime
-                with (
-                    path.open("rb") as source,
-                    _replacing(other.copies / path.name, path.stem) as file,
-                ):
-                    copyfileobj(source, file)
-                os.utime(other.copies / path.name, (written_at, written_at))
-        for slot, record in records.items():
-            _engine.make_private_folder(other.log, other.journal)
-            held = replace(record, owner="", transaction=None, problem=_FROM_BACKUP, is_held=True)
-            other.write_record(slot, held)
-        return [it.id for it in records.values()]
-
-    def make_folder(self) -> None:
-        """Durably create the folder of the copies."""
-        if not self._is_folder_synced or not is_dir(self.copies):
-            _engine.make_private_folder(self.copies, self.journal)
-            sync_folder(self.copies.parent)
-            self._is_folder_synced = True
+    def copy_to(self, other: Blocks) -> None:
+        """Copy the records, the folder `-saved` and the exports."""
+        files = _matching(self.saved, r".*\.(copy|ledger|replaced)")
+        for folder, paths in ((other.saved, files), (other.log, self._records())):
+            for path in paths:
+                _engine.make_private_folder(folder, other._journal)
+                # A service may have just exported it.
+                with suppress(FileNotFoundError):
+                    _write(folder / path.name, path.read_bytes())
+                sync_folder(folder)
+        for export in self.exports():
+            target = Path(f"{other._prefix}{export.name.removeprefix(self._prefix.name)}")
+            if not exists(target):
+                _engine.make_private_folder(other.saved, other._journal)
+                shutil.copytree(export, draft := other._new_draft(target), dirs_exist_ok=True)
+                _publish(draft, target)
 
 
-def _mark_name(id: str) -> str:
-    return f"{sha256(id.encode(errors='replace')).hexdigest()[:32]}.undone"
-
-
-def read_replaced(path: Path) -> list[dict[str, Any]]:
-    """Return the operations in a file of replaced data."""
-    return list(_engine.values_from_json(_read(path).decode()))
-
-
-def names_in(folder: Path, *endings: str) -> list[str]:
-    """List the files with these endings, in a folder that need not exist."""
+def _matching(folder: Path, pattern: str) -> list[Path]:
     try:
-        return [it for it in os.listdir(folder) if it.endswith(endings)]  # noqa: PTH208
-    except (FileNotFoundError, NotADirectoryError):
+        return sorted(it for it in folder.iterdir() if re.fullmatch(pattern, it.name))
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return []
 
 
-def files_in(folder: Path, *endings: str) -> list[Path]:
-    """Like `names_in`, but return paths."""
-    return [folder / it for it in names_in(folder, *endings)]
+def _block_of(fields: dict[str, Any], folder: Path, record: Path | None = None) -> Block:
+    times = fields["started_at"], fields["exported_at"]
+    return Block(fields["id"], fields["name"], fields.get("stores", []), *times, folder, record)
 
 
-def opened_like_folder(path: Path, mode: str) -> IO[bytes]:
-    """Open a file. A new one gets the permissions of its folder."""
-    permissions = path.parent.stat().st_mode & 0o666
-    return open(path, mode, opener=partial(os.open, mode=permissions))
+def _exported(folder: Path) -> Block:
+    try:
+        return _block_of(json.loads((folder / _MANIFEST).read_bytes()), folder)
+    except (OSError, *_UNREADABLE):
+        return Block(ID_PREFIX + folder.name[-12:], "unknown", [], 0, time.time(), folder)
 
 
-def _as_json(operations: list[dict[str, Any]]) -> Iterator[bytes]:
-    """Encode operations in the journal's format, without loading a `Content`."""
-    yield b"["
-    for index, operation in enumerate(operations):
-        yield b"," * (index > 0)
-        if type(content := operation.get("value")) is not Content:
-            yield _engine.values_to_json(operation, "the replaced data").encode()
-            continue
-        rest = {name: it for name, it in operation.items() if name != "value"}
-        yield json.dumps(rest)[:-1].encode() + b', "value": {"$bytes": "'
-        yield from map(b64encode, content.chunks())
-        yield b'"}}'
-    yield b"]"
+def _content_of(path: Path) -> bytes:
+    """Read a file of version 1, whose second line is the checksum of the rest."""
+    version, checksum, content = path.read_bytes().split(b"\n", 2)
+    if (version, checksum) != (b"unanimity block 1", b"%08x" % zlib.crc32(content)):
+        raise ValueError(f"{path} is damaged")
+    return content
 
 
-def _head_of(path: Path, record: Record) -> Head:
-    def chunks(offset: int, size: int) -> Iterator[bytes]:
-        with path.open("rb") as file:
-            file.seek(offset)
-            yield from chunks_of(file, size, f"{path} has been shortened")
+def _copy_in(path: Path) -> tuple[Any, bytes]:
+    """Return the index of a copy, and its values. A block could save at most 64 MiB."""
+    index, _, values = _content_of(path).partition(b"\n")
+    return json.loads(index), values
 
-    with path.open("rb") as file:
-        file.seek(_HEADER_BYTES)
-        index = json.loads(file.readline())
-        offset = file.tell()
-    if index["id"] != record.id:
-        raise JournalError(f"the copy {path} belongs to another block")
-    for part in index["parts"]:
-        part["selection"] = _engine.values_from_json(part["selection"])
+
+def _write_parts(copy: Path, folder: Path) -> list[dict[str, Any]]:
+    """Write a folder for each part with files, and a file for each other one. Describes them."""
+    (index, content), offset, described = _copy_in(copy), 0, []
+    for number, part in enumerate(index["parts"], 1):
+        values = {}
         for key, size in part["values"].items():
-            part["values"][key] = Content(size, partial(chunks, offset, size))
-            offset += size
-    return Head([SavedPart(**it) for it in index["parts"]], index.get("facts", {}))
+            values[key], offset = content[offset : offset + size], offset + size
+        selection, layout = json.loads(part["selection"]), part["layout"]
+        path = folder / f"{number}-{quote(part['store'], safe='')[:100]}"
+        if layout is not None and "folder" in selection:
+            for key, value in values.items():
+                _write(path / key, value)
+        else:
+            path = Path(f"{path}.jsonl")
+            lines = _points_or_values(values) if layout is None else _rows(values.values(), layout)
+            _write(path, "".join(f"{it}\n" for it in lines).encode(errors="backslashreplace"))
+        facts = {"selection": selection, "locations": part["locations"], "layout": layout}
+        described.append({"store": part["store"], "path": path.name, **facts})
+    return described
 
 
-def _write(path: Path, slot: str, pieces: Iterable[bytes]) -> None:
-    checksum = 0
-    with _replacing(path, slot) as file:
-        file.write(_header_of(checksum))
-        for piece in pieces:
-            checksum = zlib.crc32(piece, checksum)
-            file.write(piece)
-        file.seek(0)
-        file.write(_header_of(checksum))
+def _rows(rows: Iterable[bytes], layout: dict[str, Any]) -> Iterator[str]:
+    columns = [name for name, _ in layout["columns"]]
+    return (_to_json(dict(zip(columns, json.loads(it), strict=True))) for it in rows)
 
 
-@contextmanager
-def _replacing(path: Path, slot: str) -> Iterator[IO[bytes]]:
-    with opened_like_folder(draft := path.with_name(f"{slot}.draft"), "wb") as file:
-        yield file
+def _points_or_values(values: dict[str, bytes]) -> Iterator[str]:
+    for key, value in values.items():
+        head, is_point, packed = value.partition(b"\n")
+        text = _to_json(_point(json.loads(head), packed)) if is_point else value.decode()
+        yield f'{{"key": {_to_json(key)}, "value": {text}}}'
+
+
+def _point(point: dict[str, Any], packed: bytes) -> dict[str, Any]:
+    """Unpack the dense vectors, of which the JSON has only the lengths."""
+    numbers = struct.iter_unpack("<d", packed)
+
+    def unpacked(vector: Any) -> Any:
+        return [next(numbers)[0] for _ in range(vector)] if isinstance(vector, int) else vector
+
+    if isinstance(vector := point["vector"], dict):
+        return point | {"vector": {name: unpacked(it) for name, it in vector.items()}}
+    return point | {"vector": unpacked(vector)}
+
+
+def _write(path: Path, content: bytes) -> None:
+    """Write a durable file, whose folder protects it from other users."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as file:
+        file.write(content)
         file.flush()
         sync_file(file.fileno())
-    draft.replace(path)
-    sync_folder(path.parent)
 
 
-def _header_of(checksum: int) -> bytes:
-    return b"%s%08x\n" % (_HEADER, checksum)
-
-
-def _damaged(path: Path) -> JournalError:
-    return JournalError(f"{path} is damaged, or was written by a newer release")
-
-
-def _check(path: Path) -> None:
-    checksum = 0
-    with path.open("rb") as file:
-        header = file.read(_HEADER_BYTES)
-        while chunk := file.read(_CHUNK_BYTES):
-            checksum = zlib.crc32(chunk, checksum)
-    if header != _header_of(checksum):
-        raise _damaged(path)
-
-
-def _read(path: Path) -> bytes:
-    with path.open("rb") as file:
-        header = file.read(_HEADER_BYTES)
-        content = file.read()
-    if header != _header_of(zlib.crc32(content)):
-        raise _damaged(path)
-    return content
+def _publish(draft: Path, folder: Path) -> None:
+    for inner, _, _ in os.walk(draft):
+        sync_folder(Path(inner))
+    draft.rename(folder)
+    sync_folder(folder.parent)

@@ -28,7 +28,8 @@ from ..._base.module_names import keep_module_name
 from ..._base.paths import exists
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
-from ..._coordination.older.blocks import Storage
+from ..._coordination.older.blocks import Blocks
+from ..._coordination.older.closed_stores import IS_ERASING
 from ..._engine import Coordinator, changes_in
 from ..._exceptions import InvalidRequest, LockTimeout, StoreError, UnanimityError
 from ..._runtime.bridge import in_thread
@@ -51,7 +52,6 @@ from .free_space import overwrite_free_space, purge_files
 from .journal_erasure import ERASING_IDS, JournalErasure
 from .leftovers import REVIEW, Leftovers, Location, listed
 from .person import CERTAIN, POSSIBLE, IdMentions, Person, Scope, singulars_of
-from .replaced_data import erase_replaced
 from .table_search import TableSearch
 from .uncovered import UncoveredChanges
 
@@ -226,6 +226,11 @@ class Eraser:
                 f"{it}, the journal from before a restore; delete it when you no longer need it"
                 for it in await in_thread(sorted, replaced)
             ]
+            receipt.left += [
+                f"{it}, data that a protected block of an earlier release has saved or replaced; "
+                "delete it when you no longer need it"
+                for it in await in_thread(Blocks(self._file).leftovers)
+            ]
         for name, store in self._service.stores.items():
             if isinstance(store, FileStore):
                 deleted = self._deleted_keys(name)
@@ -361,10 +366,6 @@ class Eraser:
         reported = len(receipt.left)
         self._resolved = written - leftovers.locations
         await self._clean_traces(receipt)
-        if (storage := Storage.at(Internals(self._service).journal_location())) is not None:
-            uncertain = await in_thread(erase_replaced, storage, self._person)
-            receipt.locations += uncertain
-            receipt.left += uncertain.values()
         rewrites = await self._plan_rewrite()
         # Once the runs are removed, only the note leads to the outbox rows that are meant for them.
         runs = leftovers.of_kind("recipient") | {it.id for it in journal.traces if it.is_run}
@@ -621,12 +622,14 @@ async def erase(
             "the ids that belong to the subject"
         )
     person = Person(service, subject, _fields_of(table, column), checked, confirmed)
+    token = IS_ERASING.set(True)
     try:
         with place_of_erasure(service, table.name, person.text) as place:
             await service.start()
             scope = Scope(service, person, stores, table, column, patience)
             return await Eraser(scope, place).run()
     finally:
+        IS_ERASING.reset(token)
         erasures.count += 1
 
 

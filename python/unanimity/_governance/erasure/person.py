@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 POSSIBLE, CERTAIN = 1, 2
 
 _MASK = "{subject}"
-_ERASABLE = ("journal", "events", "drafts", "space", "vacuum", "replaced")
+_ERASABLE = ("journal", "events", "drafts", "space", "vacuum")
 _UNKNOWN = ""
 _PLURALS = {"s": "", "es": "", "ies": "y", "ves": "f", "people": "person", "children": "child"}
 _REFERENCES = {

@@ -28,7 +28,7 @@ from ..._base.workflow_names import (
     workflows_in,
 )
 from ..._coordination.dropped_work import items_in
-from ..._coordination.older.blocks import Storage
+from ..._coordination.older.blocks import Blocks
 from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
@@ -205,7 +205,7 @@ def find_open_work(
     if only is None:
         stuck += _dropped(reader, most)
         stuck += [_entry(*it) for it in stuck_by_losses(reader)]
-        stuck += _blocks(location or reader.status()["location"], alive)
+        stuck += _blocks(location or reader.status()["location"])
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -252,13 +252,11 @@ def _dropped(reader: Reader, most: int) -> Iterator[Stuck]:
         yield replace(entry, next_for_all=step("ID"))
 
 
-def _blocks(location: str, alive: Collection[str]) -> Iterator[Stuck]:
-    """Yield the protected blocks that are waiting to be restored."""
-    storage = Storage.at(location)
-    for record in storage.records().values() if storage else ():
-        since = datetime.fromtimestamp(record.started_at, timezone.utc)
-        why = f"the block '{record.name}' was not restored"
-        yield _entry(record.id, "aborting", since, "operator", why, "check its stores")
+def _blocks(location: str) -> Iterator[Stuck]:
+    """Yield the protected blocks that an earlier release has left unfinished."""
+    for block in blocks.unfinished() if (blocks := Blocks.at(location)) else ():
+        since = datetime.fromtimestamp(block.started_at, timezone.utc)
+        yield _entry(block.id, "failed", since, "operator", block.problem, block.remedy)
 
 
 def _noted(

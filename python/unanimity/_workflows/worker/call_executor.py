@@ -66,6 +66,7 @@ class CallExecutor:
         if driver and driver.variables and not (task.is_compensation or kind == "child"):
             set_variables(driver.variables.get(task.path, []))
         CURRENT_TASK.set(running)
+        attempt.coordination_id = task.run_id
         HOLDS_UP_PROJECTION.set(lambda: workflows.holds_up_projection(task.run_id))
         work = self._isolate(task) if task.purpose == "isolate" else _HANDLERS[kind](self, task)
         if uses_django():
