@@ -286,7 +286,7 @@ async def parked_steps(folder: Path, count: int) -> None:
         await measured.command("status", code=1)
         # A page counts up to 1,000, and names the command that counts all.
         counted = f"{count} stuck" if count <= _COUNTED_MAX else f"{_COUNTED_MAX}+ stuck"
-        for path in ("/", "/stuck", "/dead-letters"):
+        for path in ("/", "/stuck"):
             await measured.page(path, says=counted if path != "/" else "steps are parked")
         await measured.command(
             "redrive-all", "--dry-run", says=f"{count} steps are tried again now"

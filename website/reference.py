@@ -9,6 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 BEGINNING = """\
+Only the names that the manual documents are public. Any other one, such as `unanimity.cli`, is
+private, and may change in any release.
+
 The examples are lines for `python -m asyncio`, Python's interactive mode with `await`. They begin
 with:
 

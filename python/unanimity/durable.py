@@ -56,8 +56,8 @@ from ._workflows.declarations.decorators import (
     StepOptions,
     WorkflowFunction,
     check_compensation,
+    checked_timeout,
     step_options,
-    with_timeout_of,
 )
 from ._workflows.declarations.fan_out import ChildRun
 from ._workflows.declarations.inline_steps import call_function
@@ -348,6 +348,7 @@ def step(
         compensation=compensation,
         is_pivot=pivot,
         is_read_only=read_only,
+        timeout_seconds=checked_timeout(timeout_seconds),
         queue=queue,
         key=key,
     )
@@ -356,7 +357,7 @@ def step(
         given = as_function(given, name)
         if compensation is not None:
             check_compensation(compensation, given)
-        return StepFunction(given, with_timeout_of(given, options, timeout_seconds), name)
+        return StepFunction(given, options, name)
 
     return make if function is None else make(function)
 
@@ -391,12 +392,10 @@ def call(
         >>> await run.result()
         'HELLO'
     """
-    if isinstance(timeout_seconds, (int, float)) and timeout_seconds <= 0:
-        # The caller may pass the time that it has left, in which case the call times out at once.
-        options = step_options(max_retries, permanent, backoff, timeout_seconds=0, queue=queue)
-    else:
-        options = step_options(max_retries, permanent, backoff, queue=queue)
-        options = with_timeout_of(function, options, timeout_seconds)
+    # The caller may pass the time that it has left, in which case the call times out at once.
+    is_over = isinstance(timeout_seconds, (int, float)) and timeout_seconds <= 0
+    seconds = 0 if is_over else checked_timeout(timeout_seconds)
+    options = step_options(max_retries, permanent, backoff, timeout_seconds=seconds, queue=queue)
     return call_function(name, function, options)
 
 

@@ -14,8 +14,5 @@ after a crash, and must be idempotent.
 """
 
 from ._stores.staged.store import StagedStore
-from ._stores.staged.store import change_of as change_of
-from ._stores.staged.store import is_same as is_same
-from ._stores.staged.store import key_of as key_of
 
 __all__ = ["StagedStore"]

@@ -3,7 +3,8 @@
 This module runs a command (a "verb") and reports its errors. `parser` defines the arguments; each
 command has its own module, which is imported on demand. Exit codes: 0 success, 1 the requested item
 is unhealthy or missing, 2 usage error, 130 interrupted. Invariant: an error is printed as one line
-on stderr that says what to do, never as a traceback.
+on stderr that says what to do, never as a traceback. The commands are public, and this
+package is private.
 """
 
 from __future__ import annotations

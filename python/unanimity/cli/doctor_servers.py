@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 
 from .._base.formatting import command
-from .._config import CoordinationConfig
 from .._exceptions import UnanimityError
 from .findings import Finding, bad, note, ok, warning
 from .queries import query
@@ -26,13 +25,6 @@ _SETTINGS = """
         current_setting('default_transaction_isolation') AS isolation
 """
 _SKEW_SECONDS = 5.0
-
-
-def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
-    """Forward to `doctor_cluster`. Version 0.1.0 had this function here."""
-    from .doctor_cluster import cluster_findings
-
-    yield from cluster_findings(config)
 
 
 def journal_findings(facts: dict[str, str]) -> Iterator[Finding]:

@@ -33,16 +33,12 @@ from .._views.shortened import shortened
 from .._workflows.client.run_listing import reject_dispatcher, summary_of
 from .._workflows.client.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
-from .services import CLUSTER as IN_CLUSTER
-from .services import deployment_at, is_in_cluster, reader_in_cluster
+from .services import CLUSTER, deployment_at, is_in_cluster, reader_in_cluster
 from .signature import signed_reason
 from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._operate.control.deployment import Deployment, Reader
-
-# Released programs import it from here.
-CLUSTER = IN_CLUSTER
 
 
 @contextmanager
@@ -75,10 +71,6 @@ def open_journal(path: str) -> Iterator[JournalReader]:
         yield reader
     finally:
         reader.close()
-
-
-# The name in version 0.1.0, kept for compatibility.
-reading = open_journal
 
 
 def existing_journal(path: str) -> str:
@@ -379,13 +371,6 @@ def print_record(row: dict[str, Any], arguments: Namespace) -> int:
     else:
         say(str(record))
     return 0
-
-
-def migrate_verb(arguments: Namespace) -> int:
-    """Forward to `migrate`. Version 0.1.0 had this function here."""
-    from .migrate import migrate_verb
-
-    return migrate_verb(arguments)
 
 
 def version_verb(arguments: Namespace) -> int:

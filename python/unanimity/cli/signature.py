@@ -5,8 +5,6 @@ from __future__ import annotations
 from .._base.users import user_name
 from .._observe.history.operators import signed
 
-__all__ = ["signed_reason", "user_name"]
-
 
 def signed_reason(reason: str | None) -> str:
     """Return the reason with the user's name and the time appended."""

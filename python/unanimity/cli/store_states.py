@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from .._base.formatting import plain
-from .._operate.control.store_states import States, StoreState, one_per_store, states_of
+from .._operate.control.store_states import StoreState
 from .output import say
-
-__all__ = ["States", "StoreState", "one_per_store", "print_states", "states_of"]
 
 
 def print_states(states: Iterable[StoreState]) -> None:

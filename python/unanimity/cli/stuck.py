@@ -6,15 +6,9 @@ from argparse import Namespace
 
 from .._base.formatting import plain
 from .._operate.control.stuck import (
-    AFTER_SECONDS,
-    OPEN_MAX,
     Cause,
-    OpenWork,
     Stuck,
     causes_of,
-    find_open_work,
-    future_of,
-    open_coordinations,
     sample_of,
 )
 from .._views.text import terminal_columns, text_table
@@ -22,24 +16,7 @@ from .journal import open_deployment
 from .output import print_json, say
 from .store_states import print_states
 
-__all__ = [
-    "AFTER_SECONDS",
-    "Look",
-    "OPEN_MAX",
-    "OpenWork",
-    "Stuck",
-    "find_open_work",
-    "future_of",
-    "look",
-    "open_coordinations",
-    "stuck_verb",
-]
-
 _HEADERS = ("kind", "coordination", "state", "since")
-
-
-# The names in version 0.1.0, kept for compatibility.
-Look, look = OpenWork, find_open_work
 
 
 def _text(causes: list[Cause], shown: list[Stuck]) -> str:

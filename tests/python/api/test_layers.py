@@ -66,7 +66,7 @@ def test_the_folders_stay_small():
         if path.suffix in (".py", ".rs") and not path.stem.endswith("_test")
         if path.stem not in ("__init__", "mod")
     )
-    # The modules of the command line are public paths.
+    # The command line has a module for each command.
     assert [folder for folder, size in sizes.items() if size > 22] == [PACKAGE / "cli"]
 
 

@@ -2,7 +2,7 @@
 
 The clients' history is checked for linearizability, and against the final state of every node. The
 seed is printed and can be set with SEED. It determines the faults, but not thread scheduling.
-UNANIMITY_FAULT_SECONDS is how long faults are injected; `make faults` sets one minute.
+UNANIMITY_FAULT_SECONDS is how long faults are injected; `make long-faults` sets one minute.
 """
 
 from __future__ import annotations

@@ -47,9 +47,6 @@ def test_every_page_shows_the_story(story: Path) -> None:
         text = {path: Outline(ask(path)).text for path, _ in PAGES}
         assert "2 coordinations need an operator" in text["/"]
         assert all(words in text["/stuck"] for words in ("bank is closed", "disk on fire"))
-        # The ages on a page change from one request to the next.
-        pages = [str(ask(path).body) for path in ("/dead-letters", "/stuck")]
-        assert len({re.sub(r"<time.*?</time>", "", page) for page in pages}) == 1
         assert "committed" in text["/speed"]
         found = Outline(ask("/coordinations", state="aborted")).text
         assert "no room" in found and "disk on fire" not in found

@@ -1,6 +1,6 @@
 """A random load on real servers under random faults, checked from the outside.
 
-`make torture SECONDS=600` runs it for longer. The seed is printed and can be set with SEED. It
+`make long-torture SECONDS=600` runs it for longer. The seed is printed and can be set with SEED. It
 determines the requests and faults, but not thread scheduling. A failure is reported with what the
 caller saw and the faults around that time.
 """

@@ -1,7 +1,7 @@
 """Stores built on third-party clients pass the conformance checks and explain their rejections.
 
 Only Qdrant is in the gate, with the duties that depend on the client, since `StagedStore` is tested
-elsewhere. `make test-clients` installs the other clients and checks every duty.
+elsewhere. `make long-clients` installs the other clients and checks every duty.
 """
 
 from __future__ import annotations

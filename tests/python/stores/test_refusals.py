@@ -304,9 +304,9 @@ _FINDS = """\
 
 - **Statements that are sent before BEGIN is answered**: where what stands in front of them is
   refused, they commit alone. Found by *missing column* and *lock timeout* of both PostgreSQL
-  stores, with the second use of a connection, at every position; and by `make torture`, where a
+  stores, with the second use of a connection, at every position; and by the torture test, where a
   counter is ahead of the commits.
 - **A pool that is given back a connection with its transaction open**, because a request was
   cancelled again while it cleaned up: the next user of the connection is refused. Found by the load
-  of `make torture`, without any other fault, when most of its requests enlist a connection and are
+  of the torture test, without any other fault, when most requests enlist a connection and are
   cancelled."""

@@ -436,5 +436,6 @@ def test_any_result_is_recorded_after_a_flush(shop):
     with pytest.raises(TransactionAborted) as caught:
         service.retry("duplicate", place, attempts=1)
     assert isinstance(caught.value.__cause__, IntegrityError)
-    with pytest.raises(IntegrityError):
-        service.retry("duplicate", lambda tx: [place(tx).order])
+    with pytest.raises(TransactionAborted) as caught:
+        service.retry("duplicate", lambda tx: [place(tx).order], attempts=1)
+    assert isinstance(caught.value.__cause__, IntegrityError)

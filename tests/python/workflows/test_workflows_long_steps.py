@@ -416,3 +416,9 @@ async def test_options_apply_to_one_call(is_method: bool) -> None:
 
     assert await result_of(job) == ["1", "5", "2", "act() took more than 0.01 s"]
     assert ACTIONS.undone == 4
+
+
+@pytest.mark.parametrize("function", [print, asyncio.sleep])
+def test_an_invalid_timeout_is_rejected(function):
+    with pytest.raises(ConfigError, match="timeout_seconds must be a positive number"):
+        durable.step(timeout_seconds=-1)(function)

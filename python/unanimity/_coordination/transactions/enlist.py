@@ -128,14 +128,12 @@ class EnlistedTransaction:
         _enlisted.add(transaction)
 
     @contextmanager
-    def noting_error(self, *, raises: bool) -> Iterator[OpenConnection]:
+    def noting_error(self) -> Iterator[OpenConnection]:
         """Keep an error of the block as the reason to abort."""
         try:
             yield self._connection
         except Exception as error:
             self.error = error
-            if raises:
-                raise
 
     async def was_ended(self) -> bool:
         """Whether the user is known to have ended the transaction, which no retry may conceal."""

@@ -158,8 +158,7 @@ class Console:
             return answer
         if request.method not in ("GET", "HEAD"):
             return Response(405, "use GET or POST\n", headers=(("Allow", "GET, HEAD, POST"),))
-        # Version 0.1.0 listed parked steps at /dead-letters, and alerts may still link there.
-        make = _PAGES.get("/stuck" if request.path == "/dead-letters" else request.path)
+        make = _PAGES.get(request.path)
         if make is None:
             return self._message_page(404, "Page not found", f"There is no page at {request.path}.")
         if request.path in _UNCACHED_PAGES:

@@ -33,7 +33,7 @@ from ..._engine import DROPPED_ID, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, 
 from ..._exceptions import JournalError, UnanimityError
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import is_retry_note
-from ..._observe.history.records import CoordinationRecord, history_filter, without_hops
+from ..._observe.history.records import ALL, CoordinationRecord, history_filter, without_hops
 from ..._observe.history.steps import DeadLetter, cause_of, is_projection
 from ..._types import CoordinationType, TransactionState
 from ..._workflows.client.dispatcher_listing import (
@@ -65,8 +65,7 @@ AFTER_SECONDS = 30.0
 # A schedule may be this late while processes are merely busy.
 _SCHEDULE_LAG_SECONDS = 2.0
 _KEYS_MAX = 10
-OPEN_MAX = 10_000
-"""The default read limit of these functions, as in version 0.1.0. Commands pass ALL instead."""
+_OPEN_MAX = 10_000
 # The states in which a coordination is expected to make progress.
 _ACTIVE_STATES = [state.value for state in TransactionState if state is not TransactionState.FAILED]
 # The singular and plural wording for each kind, most urgent kind first.
@@ -126,7 +125,7 @@ class OpenWork:
         return grouped(self.stuck)
 
 
-def open_coordinations(reader: Reader, most: int = OPEN_MAX) -> list[CoordinationRecord]:
+def open_coordinations(reader: Reader, most: int = _OPEN_MAX) -> list[CoordinationRecord]:
     """Read the open coordinations without their values: up to `most` failed and `most` others."""
     found = []
     # Read the two groups separately, so that failed coordinations cannot use up the limit.
@@ -142,7 +141,7 @@ def find_open_work(
     alive: Collection[str],
     processes: Mapping[str, str] | None = None,
     services: Callable[[], Mapping[str, Service]] = dict,
-    most: int = OPEN_MAX,
+    most: int = ALL,
     only: CoordinationRecord | None = None,
     queues: Collection[QueueSummary] | None = None,
     location: str | None = None,

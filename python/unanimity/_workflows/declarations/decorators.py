@@ -35,7 +35,6 @@ from typing import (
 
 from ..._base.arguments import brief
 from ..._base.forks import cached_property
-from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import store_name
 from ..._engine import LABELS_KEY, OPTIONS_KEY, Policy
@@ -671,20 +670,6 @@ def checked_timeout(given: object) -> float | None:
             f"timeout_seconds must be a positive number or timedelta, or None, got {brief(given)}"
         )
     return cast(float, seconds)
-
-
-def with_timeout_of(function: Any, options: StepOptions, given: object) -> StepOptions:
-    """Add the timeout. Earlier releases ignored that of a synchronous function, even if invalid."""
-    try:
-        return (
-            options if given is None else replace(options, timeout_seconds=checked_timeout(given))
-        )
-    except ConfigError as error:
-        if is_async(function):
-            raise
-        name = getattr(function, "__name__", "a step")
-        logger("unanimity.workflows").warning("%s() has no timeout: %s", name, error)
-        return options
 
 
 def _error_classes(given: Any, option: str) -> tuple[type[BaseException], ...]:
