@@ -41,25 +41,25 @@ Send = Callable[[Message], Awaitable[None]]
 _RUNNING_MAX = 1024
 
 
-def store_app(store: Any, token: str | None = None) -> StoreApp:
+def store_app(store: Any, token: str | None = None, *, insecure: bool = False) -> StoreApp:
     """Create an ASGI application that serves a built-in or custom store to `HttpStore` clients.
 
-    If `token` is set, requests must send it as their bearer token. To change the token without
-    downtime, pass a string of two lines: the new token, and then `previous: OLD_TOKEN`. The
+    Requests must send `token` as their bearer token. To change the token without downtime,
+    pass a string of two lines: the new token, and then `previous: OLD_TOKEN`. The
     application then accepts both tokens.
 
-    Without a token, all requests are accepted, so bind the server to an address that only your own
-    services can reach.
+    With `insecure=True` and no token, all requests are accepted, so anyone who can reach the server
+    can change the store. Without either argument, this function raises ConfigError.
 
     Examples:
         >>> from unanimity.http_store import store_app
-        >>> app = store_app(MemoryStore("search"))        # serve it with uvicorn or hypercorn
+        >>> app = store_app(MemoryStore("search"), token="a-long-and-random-token")
     """
     if not any(own_method(store, method) for method in METHODS.values()):
         raise ConfigError(
             f"{store!r} implements none of the store methods: {list(METHODS.values())}"
         )
-    return StoreApp(store, token)
+    return StoreApp(store, token, insecure=insecure)
 
 
 class Refusal(Exception):
@@ -78,12 +78,21 @@ class StoreApp:
 
     Examples:
         >>> from unanimity.http_store import StoreApp, store_app
-        >>> isinstance(store_app(MemoryStore("search")), StoreApp)
+        >>> isinstance(store_app(MemoryStore("search"), insecure=True), StoreApp)
         True
     """
 
-    def __init__(self, store: Any, token: str | None) -> None:
+    def __init__(self, store: Any, token: str | None, *, insecure: bool = False) -> None:
         """Serve the store."""
+        if token is None and insecure is not True:
+            raise ConfigError(
+                "store_app has no token, so anyone who can reach its server could change the store",
+                hint=(
+                    "pass token=, and the same token to HttpStore; or insecure=True if everyone on "
+                    "the network is trusted"
+                ),
+                code="config.insecure",
+            )
         self.store = store
         self._tokens = checked_tokens(token)
         # The running requests by idempotency key. A duplicate waits for the same response.

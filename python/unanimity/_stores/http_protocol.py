@@ -146,7 +146,7 @@ def checked_tokens(token: object) -> list[bytes]:
     text = token.strip().encode("utf-8", "surrogatepass")
     tokens = [one.decode("utf-8", "surrogatepass").strip() for one in secrets_in(text)]
     if not all(tokens):
-        raise ConfigError("token is empty; pass the secret that both sides share, or None")
+        raise ConfigError("token is empty; pass the secret that both sides share")
     if not all(one.isprintable() for one in tokens):
         raise ConfigError("token must not contain line breaks or control characters")
     return [one.encode() for one in tokens]

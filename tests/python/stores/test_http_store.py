@@ -242,7 +242,7 @@ def test_while_a_token_is_replaced_the_old_and_the_new_one_are_taken() -> None:
 
 
 def app_with(token: Any) -> Any:
-    return store_app(MemoryStore("memory"), token)
+    return store_app(MemoryStore("memory"), token, insecure=token is None)
 
 
 def test_a_forked_child_uses_its_own_threads(node: Node) -> None:
@@ -275,7 +275,7 @@ def test_steps_whose_ids_read_the_same_when_joined_are_both_done() -> None:
             return OperationResult("clerk", "SUCCESS")
 
     async def work() -> None:
-        app = store_app(Clerk("left"))
+        app = store_app(Clerk("left"), insecure=True)
         ids = [("shop", "eu:pay"), ("shop:eu", "pay"), ("shop%3Aeu", "pay"), ("shop", "eu%3Apay")]
         steps = [OperationRequest(saga, step, {"type": "pay"}, 1, {}, 1) for saga, step in ids]
         answers = await asyncio.gather(*(post(app, "/execute", vars(step)) for step in steps))
@@ -288,7 +288,7 @@ def test_steps_whose_ids_read_the_same_when_joined_are_both_done() -> None:
 def test_a_native_store_behind_the_application_does_and_undoes_steps(tmp_path: Path) -> None:
     async def work() -> None:
         rows = SqliteStore(tmp_path / "rows.db", "there")
-        app = store_app(rows)
+        app = store_app(rows, insecure=True)
         create = {"type": "execute", "statement": "CREATE TABLE t (n INTEGER)"}
         insert = {
             "type": "execute",
@@ -317,7 +317,7 @@ def test_a_native_store_behind_the_application_does_and_undoes_steps(tmp_path: P
 async def test_a_rejection_names_the_operation_as_the_request_does() -> None:
     import uvicorn
 
-    port, app = free_port(), store_app(MemoryStore("there"))
+    port, app = free_port(), store_app(MemoryStore("there"), insecure=True)
     server = uvicorn.Server(uvicorn.Config(app, port=port, log_config=None, lifespan="off"))
     serving = asyncio.ensure_future(server.serve())
     await until(lambda: server.started, "the server starts")
@@ -362,7 +362,7 @@ PREPARE = {"transaction_id": "t", "operations": [], "timeout_seconds": 1, "fenci
 def test_bad_requests_are_rejected_before_the_store_is_called() -> None:
     async def work() -> None:
         ledger = Ledger("left")
-        app = store_app(ledger)
+        app = store_app(ledger, insecure=True)
         assert (await post(app, "/prepare", PREPARE, "GET"))[0] == 405
         assert (await post(app, "/jump", {}))[0] == 404
         assert (await post(app, "/prepare", b"{"))[0] == 400
@@ -381,7 +381,7 @@ def test_concurrent_duplicate_requests_call_the_store_once() -> None:
     async def work() -> None:
         ledger = Ledger("left")
         ledger.gate = asyncio.Event()
-        app = store_app(ledger)
+        app = store_app(ledger, insecure=True)
         both = [asyncio.ensure_future(post(app, "/prepare", PREPARE)) for _ in range(2)]
         while not ledger.calls:
             await asyncio.sleep(0)
@@ -411,7 +411,7 @@ async def test_a_compensation_waits_for_its_step_after_the_caller_has_left() -> 
         step = OperationRequest(saga, "room", {"type": "book"}, 1, {}, 5)
         return asyncio.ensure_future(post(app, path, vars(step)))
 
-    app = store_app(shop)
+    app = store_app(shop, insecure=True)
     booking = send("/execute", "trip")
     await until(lambda: log)
     booking.cancel()
@@ -430,7 +430,7 @@ def test_an_exception_in_the_store_leaves_the_outcome_unknown() -> None:
     async def work() -> None:
         store = Raising("left")
         store.answer = RuntimeError("the disk is on fire")
-        app = store_app(store)
+        app = store_app(store, insecure=True)
         status, answer = await post(app, "/prepare", PREPARE)
         assert (status, answer["error"]) == (500, "RuntimeError: the disk is on fire")
         store.commit_answer = AbortResult("left", "SUCCESS")
@@ -449,7 +449,7 @@ def test_fencing_tokens_and_the_trace_arrive() -> None:
         ledger = Ledger("left")
         trace = {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
         body = {**PREPARE, "fencing_tokens": {"left/k": [7, "shared"]}, "metadata": trace}
-        await post(store_app(ledger), "/prepare", body)
+        await post(store_app(ledger, insecure=True), "/prepare", body)
         assert ledger.requests[0].metadata == trace
         (token,) = ledger.requests[0].fencing_tokens.values()
         assert isinstance(token, FencingToken)
@@ -461,3 +461,9 @@ def test_fencing_tokens_and_the_trace_arrive() -> None:
 def test_an_object_without_any_method_is_no_store() -> None:
     with pytest.raises(ConfigError, match="implements none of the store methods"):
         store_app(object())
+
+
+def test_a_store_is_not_served_to_everyone_by_default() -> None:
+    for options in ({}, {"token": None}, {"insecure": "false"}):
+        with pytest.raises(ConfigError, match=r"pass token=.*insecure=True"):
+            store_app(MemoryStore("there"), **options)

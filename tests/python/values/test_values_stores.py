@@ -423,7 +423,9 @@ class Echo(Ledger):
 def served() -> Iterator[tuple[Echo, str]]:
     """A store behind a web server, and its address."""
     echo, [port] = Echo("echo"), free_ports(1)
-    config = uvicorn.Config(store_app(echo), port=port, log_level="error", lifespan="off")
+    config = uvicorn.Config(
+        store_app(echo, insecure=True), port=port, log_level="error", lifespan="off"
+    )
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
