@@ -43,12 +43,12 @@ fn tls_is_as_strict_as_the_dsn_says() {
         let url = format!("{}{query}", server.url(&database)).replace("127.0.0.1", host);
         attached(&url, "journal", "bank").map_err(|error| error.message)
     };
-    assert!(reach("127.0.0.1", "").is_err(), "the server wants TLS of this user");
+    assert!(reach("127.0.0.1", "?ssl-mode=disabled").is_err(), "the server wants TLS of this user");
     let authority = format!("?ssl-ca={}", path("ca.pem"));
-    for good in ["?ssl-mode=required", &authority] {
-        let store = reach("127.0.0.1", good).unwrap();
-        assert_eq!(prepare(&store, good, vec![add(1, 1)]), Vote::Commit, "{good}");
-        assert_eq!(commit(&store, good), Acknowledgement::Done);
+    for good in ["", "?ssl-mode=required", &authority] {
+        let (store, id) = (reach("127.0.0.1", good).unwrap(), format!("with {good}"));
+        assert_eq!(prepare(&store, &id, vec![add(1, 1)]), Vote::Commit, "{good}");
+        assert_eq!(commit(&store, &id), Acknowledgement::Done);
     }
     // The certificate is for another name, or its CA is not trusted.
     for (host, bad) in [("localhost", &*authority), ("127.0.0.1", "?ssl-mode=verify-identity")] {

@@ -62,8 +62,8 @@ impl Server {
     }
 }
 
-/// Returns the TLS options, and whether TLS is optional. TLS is off by default. Names and modes may
-/// be spelled as in MySQL's own clients, such as `ssl_mode=VERIFY_IDENTITY`.
+/// Returns the TLS options, and whether TLS is optional. The default mode, and the spellings of
+/// names and modes, are as in MySQL's own clients, such as `ssl_mode=VERIFY_IDENTITY`.
 fn tls_options(query: &str) -> Result<(Option<SslOpts>, bool), String> {
     let (mut mode, mut authority) = (None, None);
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -86,7 +86,7 @@ fn tls_options(query: &str) -> Result<(Option<SslOpts>, bool), String> {
     if let Some(file) = &authority {
         tls::note_file(file, Purpose::Authorities);
     }
-    let usual = if is_given { "verify-identity" } else { "disabled" };
+    let usual = if is_given { "verify-identity" } else { "preferred" };
     let secure = SslOpts::default()
         .with_disable_built_in_roots(is_given)
         .with_root_certs(authority.into_iter().map(Into::into).collect());
@@ -167,7 +167,7 @@ mod tests {
                 (tls.accept_invalid_certs(), tls.skip_domain_validation(), roots.join(" "))
             })
         };
-        assert_eq!((tls(""), tls("ssl-mode=DISABLED")), (None, None));
+        assert_eq!((tls(""), tls("ssl-mode=DISABLED")), (tls("ssl-mode=preferred"), None));
         assert_eq!(tls("ssl-mode=required"), Some((true, true, String::new())));
         assert_eq!(tls("ssl-mode=verify-identity"), Some((false, false, String::new())));
         let own = tls("ssl-ca=/a%20b.pem").unwrap();

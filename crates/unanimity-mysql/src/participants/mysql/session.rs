@@ -7,11 +7,12 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, DriverError, Error, OptsBuilder};
+use mysql_async::{Conn, DriverError, Error, IoError, OptsBuilder};
 use tokio::time::timeout;
 
 use crate::model::ids::hex;
@@ -136,6 +137,15 @@ impl MySqlConnector {
                 if self.server.is_tls_optional =>
             {
                 Conn::new(OptsBuilder::from_opts(options.clone()).ssl_opts(None)).await
+            }
+            // rustls reports a failed handshake as invalid data.
+            Err(Error::Io(IoError::Io(error)))
+                if self.server.is_tls_optional && error.kind() == ErrorKind::InvalidData =>
+            {
+                return Err(format!(
+                    "{error}; the server offers TLS, but the handshake failed. Fix its TLS settings, or \
+                     add ?ssl-mode=DISABLED to the address to connect without encryption"
+                ));
             }
             conn => conn,
         };
