@@ -3,6 +3,7 @@
 //! They are validated before any connection is opened. Invariant: passwords never appear in error
 //! messages or `Debug` output.
 
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,6 +183,15 @@ impl ConnectionString {
             ));
         }
         let (hosts, chroot) = servers.split_at(servers.find('/').unwrap_or(servers.len()));
+        // ZooKeeper's own clients would take the later servers for a part of the chroot.
+        if chroot.contains([',', ';'])
+            || chroot.split(['?', '&']).skip(1).any(|it| it.contains('='))
+        {
+            return Err(invalid(
+                "the ZooKeeper connection string has servers or options after its chroot; list all \
+                 servers first, and write the chroot once, as in zk1:2181,zk2:2181/app",
+            ));
+        }
         let hosts = hosts.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let mut files = options.tls.clone();
         for setting in query.split('&').filter(|setting| !setting.is_empty()) {
@@ -241,14 +251,19 @@ fn parse_address(server: &str) -> Result<(String, Option<u16>), LockError> {
     let port = server.rsplit_once(':').filter(|_| !server.ends_with(']'));
     let is_port = port.is_none_or(|(_, port)| port.parse::<u16>().is_ok_and(|port| port > 0));
     let name = port.map_or(server, |(name, _)| name);
-    if !is_port || name.is_empty() || server.contains(|c: char| c.is_whitespace() || c == '@') {
+    let name = name.trim_start_matches('[').trim_end_matches(']');
+    let is_word = |it: &str| {
+        !it.is_empty() && it.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '-' | '_'))
+    };
+    // An IPv6 address may end with a zone, as in `fe80::1%eth0`.
+    let is_ipv6 = name.split('%').next().is_some_and(|it| it.parse::<Ipv6Addr>().is_ok());
+    if !(is_port && (is_word(name) || is_ipv6)) {
         return Err(invalid(&format!(
             "invalid server '{}' in the ZooKeeper connection string; expected \
              host:port,host:port/chroot",
             without_secrets(server)
         )));
     }
-    let name = name.trim_start_matches('[').trim_end_matches(']');
     Ok((name.to_owned(), port.and_then(|(_, port)| port.parse().ok())))
 }
 
@@ -333,6 +348,13 @@ mod tests {
             ("h:0", "/a"),
             (":1", "/a"),
             ("a,,b", "/a"),
+            ("a:1/app,b:1/app", "/a"),
+            ("a/app;b/app", "/a"),
+            ("a:1;b:1", "/a"),
+            ("a;b", "/a"),
+            ("a:1?backup=b:1", "/a"),
+            ("a:1/app?backup=b:1", "/a"),
+            ("$ZOOKEEPER:2181", "/a"),
             ("h", "/"),
             ("h", "/a/../b"),
             ("h//", "//"),
