@@ -37,7 +37,7 @@ from unanimity import (
     TransactionError,
     sync,
 )
-from unanimity.stores import FileStore, PostgresStore
+from unanimity.stores import FileStore, PostgresStore, SqliteStore
 
 Make = Callable[..., CoordinationService]
 INSERT = text("INSERT INTO t VALUES (:n)")
@@ -518,3 +518,33 @@ def test_a_deadline_inside_of_the_block_is_its_callers_own(
             assert await here.files.get("1") is None
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "sqlite"])
+async def test_a_failed_flush_is_recorded_without_its_values(driver, dsn, tmp_path):
+    number, file = 1_987_654_321, tmp_path / "rows.db"
+    if driver == "sqlite":
+        rows, engine = SqliteStore(file, last_resource=True), create_engine(f"sqlite:///{file}")
+        Base.metadata.create_all(engine)
+    else:
+        rows = PostgresStore(dsn, last_resource=True)
+        make = create_async_engine if driver == "asyncpg" else create_engine
+        engine = make(dsn.replace("postgresql:", f"postgresql+{driver}:"))
+
+    async def insert(service, id):
+        session = (AsyncSession if driver == "asyncpg" else Session)(engine)
+        async with service.transaction(id) as tx:
+            await tx.enlist(session)
+            session.add(Row(n=number))
+            tx.add("files", "put", key=id, value="x")
+
+    stores = {"rows": rows, "files": FileStore(tmp_path / "files")}
+    async with CoordinationService(stores, journal=tmp_path / "journal.db") as service:
+        await insert(service, "first")
+        with pytest.raises(TransactionAborted) as told:
+            await insert(service, "second")
+        record = await service.describe("second")
+    await (engine.dispose() if driver == "asyncpg" else asyncio.to_thread(engine.dispose))
+    assert str(number) in str(told.value.__cause__) and str(number) not in record.to_json()
+    cause = "failed: t.n" if driver == "sqlite" else "(SQLSTATE 23505, constraint t_pkey, table t)"
+    assert "IntegrityError" in record.error_message and cause in record.error_message

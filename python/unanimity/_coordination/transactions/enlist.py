@@ -22,6 +22,7 @@ from ..._base.contexts import contextmanager
 from ..._exceptions import ConfigError, InvalidUse, StoreError
 from ..._runtime.cleanup import run_to_completion
 from ..._stores.drivers.connections import OpenConnection, connection_of
+from ..._stores.drivers.error_facts import without_values
 from .enlist_databases import CommittedBefore, Database, database_of
 
 _Answer = TypeVar("_Answer")
@@ -189,7 +190,7 @@ class EnlistedTransaction:
             self._is_unchecked = self._xid is not None and not isinstance(error, InvalidUse)
             word = "away" if connection.is_lost(error) else "refused"
             await self._roll_back()
-            return word, f"{type(error).__name__}: {error}"
+            return word, without_values(error)
         except BaseException:
             await self._roll_back()
             raise
@@ -202,7 +203,7 @@ class EnlistedTransaction:
             )
             await self._roll_back()
             if is_settled and not await self._has_committed(row):
-                return "refused", f"{type(error).__name__}: {error}"
+                return "refused", without_values(error)
             raise
         self._open = None
         # PostgreSQL responds to the COMMIT of a failed transaction with a rollback, not an error.
