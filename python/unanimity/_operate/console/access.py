@@ -4,7 +4,8 @@ Probes and metrics need no token. Everything else does: a program sends it as `A
 Bearer`, and a browser sends it once, in a form or a link. The browser then has a two-part session:
 a cookie scoped to the path `/at/<id>`, and a key that the page's script stores and adds to forms.
 Cookies ignore ports, so without that path, every other web server on the host would receive the
-cookie. The key is known only to pages of this origin.
+cookie. The key is known only to pages of this origin. A session is valid only while this process
+lists it, so logging out also ends a copy of the cookie.
 
 Invariants: secrets are compared in constant time; the cookie alone cannot change anything; a
 cross-site request changes nothing and receives no data, even if that site's host name resolves to
@@ -17,7 +18,9 @@ import hashlib
 import hmac
 import ipaddress
 import re
+import secrets
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from http.cookies import CookieError, SimpleCookie
@@ -37,6 +40,8 @@ OPEN_PATHS = ("/live", "/ready", "/metrics", "/console.css", "/console.js")
 _LOCAL = ("localhost",)
 _SESSION_PREFIX = re.compile(r"(/at/([0-9a-f]{16}))(/.*)?")
 _ROUNDS = 100_000
+# For each token. A further login ends the oldest session.
+_SESSIONS_MAX = 1_000
 _READ_ONLY = "this token is read-only\n"
 
 
@@ -47,9 +52,13 @@ class _Token:
     secret: bytes
     can_change: bool
 
-    def derived(self, purpose: bytes) -> bytes:
-        """Derive a secret from which the token cannot be recovered."""
-        return hmac.new(self.secret, purpose, hashlib.sha256).hexdigest().encode()
+    def form_key(self, session: str) -> str:
+        """Derive the key of a session's forms, from which the token cannot be recovered."""
+        return hmac.new(self.secret, _digest(session), hashlib.sha256).hexdigest()
+
+
+def _digest(session: str) -> bytes:
+    return hashlib.sha256(session.encode("utf-8", "replace")).digest()
 
 
 @lru_cache(maxsize=16)
@@ -71,15 +80,17 @@ class Access:
         self._tokens = tokens
         self._read_tokens = read_tokens
         self._names = {name.lower() for name in (*names, *_LOCAL) if name}
+        # The digests of the cookies, oldest first. Unlike a cookie, a digest is safe to look up.
+        self._sessions: dict[_Token, list[bytes]] = {}
 
     def _current_tokens(self) -> list[_Token]:
         """Return the valid tokens. The console's id is derived from the first one."""
         sources = (self._tokens, True), (self._read_tokens, False)
         return [
             _Token(secret, can_change)
-            for secrets, can_change in sources
-            if secrets is not None
-            for secret in secrets.all()
+            for source, can_change in sources
+            if source is not None
+            for secret in source.all()
         ]
 
     def answer(
@@ -104,18 +115,38 @@ class Access:
             return Response(403, "cross-site requests are not allowed\n")
         base = f"/at/{_console_id(tokens[0].secret)}"
         if request.path == "/enter":
-            return _log_in(request, tokens, base)
+            return _log_in(request, tokens, base, self._begin_session)
         if request.path == "/leave" and request.method == "POST":
+            self._end_session(_session_of(request, base))
             return _log_out(base)
         if "authorization" in request.headers:
             token = _bearer_token(request, tokens)
         else:
-            token = _token_of_session(request, tokens) if request.base == base else None
+            token = self._token_of_session(request, tokens) if request.base == base else None
         if token is None:
             return _reject(request, base)
         if not (token.can_change or request.method in ("GET", "HEAD") or is_reading(request)):
             return Response(403, _READ_ONLY)
         return handler(replace(request, can_change=token.can_change))
+
+    def _begin_session(self, token: _Token) -> str:
+        session = secrets.token_hex(32)
+        self._sessions[token] = [*self._sessions.get(token, ()), _digest(session)][-_SESSIONS_MAX:]
+        return session
+
+    def _end_session(self, session: str) -> None:
+        for sessions in self._sessions.values():
+            with suppress(ValueError):
+                sessions.remove(_digest(session))
+
+    def _token_of_session(self, request: Request, tokens: Iterable[_Token]) -> _Token | None:
+        """Return the token that a browser logged in with."""
+        session = _session_of(request, request.base)
+        token = next((it for it in tokens if _digest(session) in self._sessions.get(it, ())), None)
+        if token is None or request.method in ("GET", "HEAD"):
+            return token
+        key = form_fields(request.body).get("key", "").encode("utf-8", "replace")
+        return _matching(key, {token: token.form_key(session).encode()})
 
     def _is_expected_host(self, request: Request) -> bool:
         """Whether `Host` is an IP address or one of the configured names."""
@@ -153,20 +184,13 @@ def _bearer_token(request: Request, tokens: Iterable[_Token]) -> _Token | None:
     return _matching(given.strip().encode("latin-1"), {token: token.secret for token in tokens})
 
 
-def _token_of_session(request: Request, tokens: Iterable[_Token]) -> _Token | None:
-    """Return the token that a browser logged in with."""
+def _session_of(request: Request, base: str) -> str:
+    """Return the value of the session's cookie, which is empty if there is none."""
     try:
-        cookie = SimpleCookie(request.headers.get("cookie", "")).get(_cookie_name(request.base))
+        cookie = SimpleCookie(request.headers.get("cookie", "")).get(_cookie_name(base))
     except CookieError:
-        return None
-    if cookie is None:
-        return None
-    given = cookie.value.encode("utf-8", "replace")
-    token = _matching(given, {token: token.derived(b"console") for token in tokens})
-    if token is None or request.method in ("GET", "HEAD"):
-        return token
-    key = form_fields(request.body).get("key", "").encode("utf-8", "replace")
-    return _matching(key, {token: token.derived(b"forms")})
+        return ""
+    return "" if cookie is None else cookie.value
 
 
 def _cookie_name(base: str) -> str:
@@ -186,7 +210,9 @@ def _reject(request: Request, base: str) -> Response:
     return Response(401, _TOKEN_REQUIRED, headers=(_CHALLENGE,))
 
 
-def _log_in(request: Request, tokens: list[_Token], base: str) -> Response:
+def _log_in(
+    request: Request, tokens: list[_Token], base: str, begin: Callable[[_Token], str]
+) -> Response:
     """Log a browser in: check the token from the form or link, and start the session."""
     fields = form_fields(request.query.encode() if request.method == "GET" else request.body)
     given, to = fields.get("token", "").encode("utf-8", "replace"), fields.get("to", "/")
@@ -199,15 +225,13 @@ def _log_in(request: Request, tokens: list[_Token], base: str) -> Response:
         request.headers.get("x-forwarded-proto", "").lower(),
         request.headers.get("origin", "").partition(":")[0],
     )
-    cookie = (
-        f"{_cookie_name(base)}={token.derived(b'console').decode()}; Path={base}; HttpOnly; "
-        "SameSite=Lax" + ("; Secure" if is_encrypted else "")
-    )
-    return logged_in_page(cookie, token.derived(b"forms").decode(), base, to)
+    session, secure = begin(token), "; Secure" if is_encrypted else ""
+    cookie = f"{_cookie_name(base)}={session}; Path={base}; HttpOnly; SameSite=Lax{secure}"
+    return logged_in_page(cookie, token.form_key(session), base, to)
 
 
 def _log_out(base: str) -> Response:
-    """End a browser's session."""
+    """Make a browser forget its session."""
     gone = f"{_cookie_name(base)}=; Path={base}; HttpOnly; SameSite=Lax; Max-Age=0"
     page = login_page("/", "You are logged out.")
     return replace(page, headers=(*page.headers, ("Set-Cookie", gone)))

@@ -22,11 +22,16 @@ PREFIX = "/api/"
 TYPE = "application/json; charset=utf-8"
 _READING = frozenset(
     (
-        *("status", "history", "describe", "dead_letters", "locks", "preview", "cluster"),
-        *("stores", "waits", "nodes", "process", "refusals", "interventions", "count_ended"),
-        *("events", "stream", "stream_version", "last_event", "list_runs", "read_run"),
-        *("drafts", "draft", "draft_diff", "stalls", "census", "states", "alerts"),
-        *("health", "services"),
+        *("status", "dead_letters", "locks", "cluster", "stores", "waits", "nodes", "process"),
+        *("refusals", "interventions", "count_ended", "stream_version", "last_event", "stalls"),
+        *("census", "states", "alerts", "health", "services"),
+    )
+)
+# These return recorded values with their credentials, which a read-only token must not see.
+_UNMASKED = frozenset(
+    (
+        *("history", "describe", "preview", "events", "stream", "list_runs", "read_run"),
+        *("drafts", "draft", "draft_diff"),
     )
 )
 _MUTATING = frozenset(
@@ -36,11 +41,11 @@ _MUTATING = frozenset(
         *("decide_draft", "revert_draft", "change_schedule"),
     )
 )
-METHODS = _READING | _MUTATING
+METHODS = _READING | _UNMASKED | _MUTATING
 
 
 def is_reading(request: Request) -> bool:
-    """Whether a request calls a read-only method."""
+    """Whether a request calls a method that a read-only token may call."""
     method = request.path.removeprefix(PREFIX)
     return request.path.startswith(PREFIX) and method in _READING
 

@@ -30,7 +30,6 @@ from ...._runtime.http_server import Response
 from ...._types import CoordinationType, TransactionState
 from ...._views.data import as_json
 from ...._views.html import boxes_in
-from ...._views.masked import masked
 from ...._views.model import Code, Diff, Facts, Section, Table
 from ..html.actions import actions, for_record, redrive
 from ..html.frame import Frame, notice, page, pager, section
@@ -49,6 +48,7 @@ from ..html.markup import (
 )
 from ..html.tracebacks import failure_card, traceback_block
 from ..html.wording import in_words
+from ..masking import masked_row
 from .failures import BAD
 from .overview import coordination_table
 from .refused import REFUSED, Rejection
@@ -226,7 +226,7 @@ def _search(
             chosen["until"] = until
         rows = context.reader.history({**chosen, "limit": batch + skip + 1})[skip:]
         for at, row in enumerate(rows[:batch], 1):
-            if matching(row, search.text):
+            if matching(context, row, search.text):
                 found.append(CoordinationRecord.from_engine(row))
             if len(found) == _ROWS and at < len(rows):
                 return found, _cursor_after(rows[:at], until, skip), read + at
@@ -256,12 +256,17 @@ def _rejections(context: PageContext, search: Search, next_page: str | None) -> 
     ]
 
 
-def matching(row: dict[str, Any], text: str) -> bool:
-    """Whether the id, the message or a value of a coordination contains the text."""
+def matching(context: PageContext, row: dict[str, Any], text: str) -> bool:
+    """Whether the id, the message or a visible value of a coordination contains the text."""
+    # Masking is slow, so only a row that has the text is masked.
+    return not text or (_has(row, text) and _has(masked_row(context.reader, row), text))
+
+
+def _has(row: dict[str, Any], text: str) -> bool:
     parts = (row["coordination_id"], row["error_message"], row["operations"], row["metadata"])
     # The error of an open run is only in the run's own row.
     of_run = [row["run"]["message"]] if row.get("run", {}).get("message") else []
-    return not text or text.casefold() in as_json([*parts, *of_run]).casefold()
+    return text.casefold() in as_json([*parts, *of_run]).casefold()
 
 
 def _parse_cursor(given: str) -> tuple[int | None, int]:
@@ -298,6 +303,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     record = CoordinationRecord.from_engine(row)
     if record._run is not None:
         return page_of_run(context, frame, record)
+    shown = CoordinationRecord.from_engine(masked_row(context.reader, row))
     run_id = record.metadata.get(RUN_KEY)
     is_open = record.completed_at is None
     parked = [it.operation_id for it in record.steps if is_open and it.state == "parked"]
@@ -311,20 +317,20 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
             f", {record.coordination_type.value.replace('_', ' ')}",
             (", in the run ", link_to_run(run_id)) if isinstance(run_id, str) else None,
         ),
-        _error_notice(record),
+        _error_notice(shown),
         actions([*retries, *for_record(record)]),
     ]
-    main = record._traceback if record.error_message else None
-    found = [it for it in record._view().sections if not (isinstance(it, Code) and it.text == main)]
+    main = shown._traceback if shown.error_message else None
+    found = [it for it in shown._view().sections if not (isinstance(it, Code) and it.text == main)]
     # Pictures first.
     parts += [
         _part(part) for part in sorted(found, key=lambda part: isinstance(part, _TEXT_SECTIONS))
     ]
     # Insert it before the timeline, which is long.
-    parts.insert(-1, _input(record))
+    parts.insert(-1, _input(shown))
     if record.metadata:
         parts.append(
-            section("Metadata", facts((k, as_json(v)) for k, v in record.metadata.items()))
+            section("Metadata", facts((k, as_json(v)) for k, v in shown.metadata.items()))
         )
     return page(frame, "/coordinations", record.coordination_id, parts, is_live=is_open)
 
@@ -354,7 +360,7 @@ def _input(record: CoordinationRecord) -> Markup | None:
         given = {name: value for name, value in operation.items() if name not in _OPERATION_FACTS}
         if given:
             name = tag("h3", operation.get("operation_id", operation["store"]))
-            shown.append((name, json_block(masked(given))))
+            shown.append((name, json_block(given)))
     return tag("div", section("Input", shown), class_="input") if shown else None
 
 
@@ -408,8 +414,9 @@ def _display_cell(cell: object) -> object:
 def _downloaded(context: PageContext, *, outline: bool) -> list[CoordinationRecord]:
     search = search_of(context.query)
     chosen = search.filter(outline=outline and not search.text)
-    rows = (row for row in pages(context.reader, chosen) if matching(row, search.text))
-    return [CoordinationRecord.from_engine(row) for row in islice(rows, _ROWS_MAX + 1)]
+    rows = (row for row in pages(context.reader, chosen) if matching(context, row, search.text))
+    shown = (masked_row(context.reader, row) for row in islice(rows, _ROWS_MAX + 1))
+    return [CoordinationRecord.from_engine(row) for row in shown]
 
 
 def _file(text: str, name: str, kind: str) -> Response:
@@ -435,7 +442,7 @@ def as_csv(context: PageContext, frame: Frame) -> Response:
 
 
 def as_json_lines(context: PageContext, frame: Frame) -> Response:
-    """Return one JSON document per coordination, including all of its values."""
+    """Return one JSON document per coordination, with all values except credentials."""
     records = _downloaded(context, outline=False)
     lines = [as_json(record) for record in records[:_ROWS_MAX]]
     if len(records) > _ROWS_MAX:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from ...._base.formatting import begin_of, duration
 from ...._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
-from ...._engine import REMOTE_ARGUMENTS, RunHistory
 from ...._exceptions import InvalidRequest
 from ...._runtime.http_server import Response
 from ...._values.masking.credentials import secrets_in_value
@@ -29,8 +28,6 @@ from ...._workflows.client.run_listing import (
     run_filter,
     summary_of,
 )
-from ...._workflows.declarations.remote_workflows import named_arguments
-from ...._workflows.replay.recorded_values import REMOTE_TIME
 from ..html.actions import actions, checkbox, count_runs, for_selected
 from ..html.frame import Frame, notice, page, pager
 from ..html.markup import (
@@ -45,6 +42,7 @@ from ..html.markup import (
     time_ago,
     url_of,
 )
+from ..masking import arguments_by_name
 from .coordinations import parse_time
 from .dispatchers import KINDS, full_list, preview
 from .run_page import labels_of, link_to_workflow, one
@@ -175,11 +173,7 @@ def _arguments(context: PageContext, run: Mapping[str, Any]) -> str | Markup:
         given = {} if row is None else row["operations"][0].get("arguments") or {}
     elif (given := run["arguments"]) is None:
         return tag("span", "too large to list", class_="note")
-    if REMOTE_ARGUMENTS[0] in given:
-        # Only the history has the names of positional arguments, which decide what is masked.
-        needs_names = given[REMOTE_ARGUMENTS[0]] or REMOTE_TIME in given
-        history = context.reader.read_run(run["id"]) if needs_names else None
-        given = named_arguments(given, RunHistory(history or "[[], []]"))
+    given = arguments_by_name(context.reader, run["id"], given)
     values = masked(given, secrets_in_value(given), SHORTENED._replace(total=_ARGUMENT_CHARACTERS))
     text = ", ".join(f"{name}={as_json(shortened(it))}" for name, it in values.items())
     is_long = len(text) > _ARGUMENT_CHARACTERS
