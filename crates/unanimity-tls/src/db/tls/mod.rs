@@ -3,6 +3,7 @@
 //! `certificate` verifies the server's certificate. Invariant: a replaced file takes effect on the
 //! next connection, because short-lived certificates are renewed while a service is running.
 
+mod anonymous;
 mod certificate;
 mod expiry;
 
@@ -26,6 +27,7 @@ use self::certificate::{Roots, Verifier};
 use crate::base::stamps::{Stamps, stamps};
 use crate::base::sync::lock;
 
+pub use self::anonymous::{anonymous, channel_binding};
 pub use self::certificate::end_point;
 pub use self::expiry::certificate_expiries;
 pub use self::expiry::{Purpose, note_file, note_loaded};

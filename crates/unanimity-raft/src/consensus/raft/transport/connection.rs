@@ -8,7 +8,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 
 use super::frame::{Decoder, FrameError, encode};
 use super::message::{InvalidMessage, Message};
-use super::proof::{Seal, Secret};
+use super::proof::Secret;
 
 /// Once the buffer reaches this size, no more messages are added to the write.
 const WRITE_BYTES: usize = 256 * 1024;
@@ -79,19 +79,18 @@ fn truncated_frame() -> ConnectionError {
 
 pub(super) struct Writer {
     stream: WriteHalf<Box<dyn ByteStream>>,
-    seal: Option<Seal>,
     out: BytesMut,
 }
 
 impl Writer {
-    pub(super) fn new(stream: WriteHalf<Box<dyn ByteStream>>, seal: Option<Seal>) -> Self {
-        Self { stream, seal, out: BytesMut::new() }
+    pub(super) fn new(stream: WriteHalf<Box<dyn ByteStream>>) -> Self {
+        Self { stream, out: BytesMut::new() }
     }
 
     /// Buffers a message for the next flush.
     pub(super) fn put(&mut self, message: &Message) {
         let (head, body) = message.parts();
-        encode(&[&head, body], self.seal.as_mut(), &mut self.out);
+        encode(&[&head, body], &mut self.out);
     }
 
     /// Whether there is room for another message in the next flush.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::handshake_message::SecurityKind;
 use super::options::{Security, SetupError};
@@ -16,6 +17,8 @@ use super::proof::{SECRET_BYTES_MIN, Secret, Secrets};
 use super::tls::Tls;
 use crate::base::stamps::{Stamps, stamps};
 use crate::base::sync::lock;
+use crate::config::secret_of;
+use crate::db::tls::anonymous;
 
 /// The maximum size of a secrets file.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -23,7 +26,8 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The credentials of a node or client.
 pub(super) enum Credentials {
     Open,
-    Secrets(Secrets),
+    /// The secrets, and both ends of the TLS sessions in which they are proved.
+    Secrets(Secrets, TlsAcceptor, TlsConnector),
     Tls(Tls),
 }
 
@@ -32,16 +36,22 @@ impl Credentials {
     fn load(security: &Security, node: Option<&str>) -> Result<Self, SetupError> {
         Ok(match security {
             Security::Open { .. } => Self::Open,
-            Security::Secret(secrets) => Self::Secrets(secrets.clone()),
-            Security::SecretFile(file) => Self::Secrets(secrets_of(file)?),
+            Security::Secret(secrets) => Self::of_secrets(secrets.clone())?,
+            Security::SecretFile(file) => Self::of_secrets(secrets_of(file)?)?,
             Security::Tls(files) => Self::Tls(Tls::load(files, node)?),
         })
+    }
+
+    fn of_secrets(secrets: Secrets) -> Result<Self, SetupError> {
+        let (acceptor, connector) =
+            anonymous().map_err(|error| SetupError::SessionKey(error.to_string()))?;
+        Ok(Self::Secrets(secrets, acceptor, connector))
     }
 
     pub(super) fn kind(&self) -> SecurityKind {
         match self {
             Self::Open => SecurityKind::Open,
-            Self::Secrets(_) => SecurityKind::Secret,
+            Self::Secrets(..) => SecurityKind::Secret,
             Self::Tls(_) => SecurityKind::Tls,
         }
     }
@@ -50,7 +60,7 @@ impl Credentials {
     /// connection without a secret.
     pub(super) fn choices(&self) -> Vec<Option<&Secret>> {
         match self {
-            Self::Secrets(secrets) => secrets.iter().map(Some).collect(),
+            Self::Secrets(secrets, ..) => secrets.iter().map(Some).collect(),
             _ => vec![None],
         }
     }
@@ -61,7 +71,7 @@ fn secrets_of(file: &Path) -> Result<Secrets, SetupError> {
     let mut text = Vec::new();
     let read = File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut text));
     read.map_err(|error| unusable(error.to_string()))?;
-    Secrets::of_file(&text).ok_or_else(|| {
+    Secrets::new(&secret_of(&text)).ok_or_else(|| {
         unusable(format!("each secret must be at least {SECRET_BYTES_MIN} bytes long"))
     })
 }
@@ -113,7 +123,9 @@ impl CredentialSource {
     /// Completes when the secret is no longer accepted.
     pub(super) async fn revoked(&self, secret: Option<&Secret>) {
         let is_revoked = |now: &Arc<Credentials>| match (&**now, secret) {
-            (Credentials::Secrets(secrets), Some(secret)) => secrets.iter().all(|it| it != secret),
+            (Credentials::Secrets(secrets, ..), Some(secret)) => {
+                secrets.iter().all(|it| it != secret)
+            }
             _ => false,
         };
         // This cannot fail, because the sender lives as long as `self`.

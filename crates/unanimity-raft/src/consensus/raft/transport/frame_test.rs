@@ -5,37 +5,24 @@ use bytes::{Bytes, BytesMut};
 use super::frame::{Decoder, FrameError, encode};
 use super::handshake_message::{Hello, Welcome, accepted_content};
 use super::message::Message;
-use super::proof::{Role, Seal, Secret};
 use super::test_kit::Random;
 
 const BOUND: usize = 1_000;
 const RUNS: usize = 2_000;
 
-fn seal() -> Seal {
-    Secret::new(b"the secret of the cluster").unwrap().seal(Role::Caller, b"said")
-}
-
 /// Returns random bodies and the byte stream of their frames.
-fn stream(random: &mut Random, is_sealed: bool) -> (Vec<Vec<u8>>, BytesMut) {
+fn stream(random: &mut Random) -> (Vec<Vec<u8>>, BytesMut) {
     let bodies: Vec<_> = (0..=random.below(4)).map(|_| random.bytes(200)).collect();
-    let (mut seal, mut out) = (is_sealed.then(seal), BytesMut::new());
+    let mut out = BytesMut::new();
     for body in &bodies {
         let middle = random.below(body.len() + 1);
-        encode(&[&body[..middle], &body[middle..]], seal.as_mut(), &mut out);
+        encode(&[&body[..middle], &body[middle..]], &mut out);
     }
     (bodies, out)
 }
 
-fn decoder(is_sealed: bool) -> Decoder {
-    Decoder::new(BOUND, is_sealed.then(seal))
-}
-
 /// Decodes a stream that arrives in chunks.
-fn read(
-    decoder: &mut Decoder,
-    stream: &[u8],
-    random: &mut Random,
-) -> (Vec<Bytes>, Option<FrameError>) {
+fn read(decoder: &Decoder, stream: &[u8], random: &mut Random) -> (Vec<Bytes>, Option<FrameError>) {
     let (mut buffer, mut read, mut at) = (BytesMut::new(), Vec::new(), 0);
     while at < stream.len() {
         let end = stream.len().min(at + 1 + random.below(64));
@@ -55,10 +42,9 @@ fn read(
 #[test]
 fn frames_are_decoded_from_pieces_of_any_size() {
     let mut random = Random::new();
-    for run in 0..RUNS {
-        let is_sealed = run % 2 == 0;
-        let (bodies, stream) = stream(&mut random, is_sealed);
-        let (read, error) = read(&mut decoder(is_sealed), &stream, &mut random);
+    for _ in 0..RUNS {
+        let (bodies, stream) = stream(&mut random);
+        let (read, error) = read(&Decoder::new(BOUND), &stream, &mut random);
         assert_eq!((read, error), (bodies.into_iter().map(Bytes::from).collect(), None));
     }
 }
@@ -66,16 +52,15 @@ fn frames_are_decoded_from_pieces_of_any_size() {
 #[test]
 fn a_damaged_or_truncated_stream_yields_only_frames_that_were_sent() {
     let mut random = Random::new();
-    for run in 0..RUNS {
-        let is_sealed = run % 2 == 0;
-        let (bodies, mut stream) = stream(&mut random, is_sealed);
+    for _ in 0..RUNS {
+        let (bodies, mut stream) = stream(&mut random);
         if random.below(3) == 0 {
             stream.truncate(random.below(stream.len()));
         } else {
             let at = random.below(stream.len());
             stream[at] ^= 1 << random.below(8);
         }
-        let (read, _) = read(&mut decoder(is_sealed), &stream, &mut random);
+        let (read, _) = read(&Decoder::new(BOUND), &stream, &mut random);
         assert!(read.len() < bodies.len(), "damage was not seen");
         assert!(read.iter().zip(&bodies).all(|(seen, sent)| seen == sent));
     }
@@ -84,10 +69,10 @@ fn a_damaged_or_truncated_stream_yields_only_frames_that_were_sent() {
 #[test]
 fn random_bytes_are_refused_without_allocations() {
     let mut random = Random::new();
-    for run in 0..RUNS {
+    for _ in 0..RUNS {
         let noise = random.bytes(300);
         let mut buffer = BytesMut::from(&noise[..]);
-        let mut decoder = decoder(run % 2 == 0);
+        let decoder = Decoder::new(BOUND);
         while let Ok(Some(_)) = decoder.decode(&mut buffer) {}
         assert!(buffer.capacity() <= 300, "memory was allocated for an unverified length");
         let noise = Bytes::from(noise);
@@ -101,36 +86,9 @@ fn a_length_above_the_limit_is_refused_before_the_body_arrives() {
     let mut head = BytesMut::from(&u32::MAX.to_le_bytes()[..]);
     head.extend_from_slice(&[0; 4]);
     let length = u32::MAX as usize;
-    let error = decoder(false).decode(&mut head).unwrap_err();
+    let error = Decoder::new(BOUND).decode(&mut head).unwrap_err();
     assert_eq!(error, FrameError::TooLong { length, bound: BOUND });
     assert!(head.capacity() < 1_000);
-}
-
-#[test]
-fn missing_repeated_and_swapped_sealed_frames_are_detected() {
-    let frames: Vec<_> = {
-        let mut seal = seal();
-        let frame = |body: &[u8]| {
-            let mut out = BytesMut::new();
-            encode(&[body], Some(&mut seal), &mut out);
-            out
-        };
-        [&b"one"[..], b"two", b"three"].map(frame).into()
-    };
-    let ends = |order: &[usize]| {
-        let mut buffer: BytesMut = order.iter().flat_map(|at| frames[*at].to_vec()).collect();
-        let mut decoder = decoder(true);
-        loop {
-            match decoder.decode(&mut buffer) {
-                Ok(Some(_)) => {}
-                other => return other,
-            }
-        }
-    };
-    assert_eq!(ends(&[0, 1, 2]), Ok(None));
-    for order in [&[1, 2][..], &[0, 2], &[0, 0], &[1, 0]] {
-        assert_eq!(ends(order), Err(FrameError::Forged), "{order:?}");
-    }
 }
 
 #[test]

@@ -21,7 +21,8 @@ use super::handshake_message::{self as hello, Hello, Rejection, Welcome};
 use super::port::{PeerAddress, TransportError};
 use super::proof::{NONCE_BYTES, Role, Secret};
 use super::socket::Socket;
-use super::tls::{is_named, name_of};
+use super::tls::{Tls, is_named, name_of};
+use crate::db::tls::channel_binding;
 
 pub(super) struct Identity {
     pub(super) node: String,
@@ -126,23 +127,19 @@ impl Identity {
         ))
     }
 
-    /// `bounds` holds the largest frames that this side and the peer accept.
+    /// `their_frame_max` is the largest frame that the peer accepts.
     fn connection(
         &self,
         framed: FramedStream,
-        role: Role,
-        (transcript, secret): (&[u8], Option<&Secret>),
-        bounds: (usize, u32),
+        secret: Option<&Secret>,
+        their_frame_max: u32,
     ) -> Connection {
-        let their_role = if role == Role::Caller { Role::Responder } else { Role::Caller };
-        let seal = |role| secret.map(|secret| secret.seal(role, transcript));
-        let frame_max = self.frame_max.min(bounds.1 as usize);
         let (reader, writer) = tokio::io::split(framed.stream);
-        let decoder = Decoder::new(bounds.0, seal(their_role));
+        let decoder = Decoder::new(self.frame_max);
         Connection {
             reader: Reader { stream: reader, buffer: framed.buffer, decoder },
-            writer: Writer::new(writer, seal(role)),
-            frame_max,
+            writer: Writer::new(writer),
+            frame_max: self.frame_max.min(their_frame_max as usize),
             secret: secret.cloned(),
         }
     }
@@ -178,13 +175,13 @@ struct FramedStream {
 
 impl FramedStream {
     fn over(stream: Box<dyn ByteStream>) -> Self {
-        let decoder = Decoder::new(hello::HANDSHAKE_BYTES_MAX, None);
+        let decoder = Decoder::new(hello::HANDSHAKE_BYTES_MAX);
         Self { stream, buffer: BytesMut::new(), decoder }
     }
 
     async fn send(&mut self, body: &[u8]) -> io::Result<()> {
         let mut out = BytesMut::new();
-        encode(&[body], None, &mut out);
+        encode(&[body], &mut out);
         self.stream.write_all(&out).await?;
         self.stream.flush().await
     }
@@ -252,12 +249,24 @@ async fn connect(
             );
         }
     }
-    let stream: Box<dyn ByteStream> = match credentials {
+    let tls = match credentials {
+        Credentials::Open => None,
+        // An address is not sent to the peer, unlike a name. The proofs identify both sides.
+        Credentials::Secrets(.., connector) => {
+            Some((connector, tcp.inner.peer_addr()?.ip().into()))
+        }
         Credentials::Tls(tls) => {
             let name = name_of(&to.id).map_err(|error| Rejection::Untrusted(error.to_string()))?;
-            Box::new(tls.connector.connect(name, tcp).await?)
+            Some((&tls.connector, name))
         }
-        _ => Box::new(tcp),
+    };
+    let (stream, binding): (Box<dyn ByteStream>, _) = match tls {
+        Some((connector, name)) => {
+            let stream = connector.connect(name, tcp).await?;
+            let binding = channel_binding(stream.get_ref().1)?;
+            (Box::new(stream), binding)
+        }
+        None => (Box::new(tcp), Vec::new()),
     };
     let mut framed = FramedStream::over(stream);
     // A client that knows only an address accepts any node there.
@@ -272,7 +281,7 @@ async fn connect(
     let hello = hello.encode();
     framed.send(&hello).await?;
     let challenge = framed.receive_accepted().await?;
-    let transcript = [&opening[..], &hello, &challenge].concat();
+    let transcript = [&opening[..], &binding, &hello, &challenge].concat();
     framed.send(&proof(secret, Role::Caller, &transcript)).await?;
     let (welcome, welcome_bytes, their_proof) = Welcome::decode(&framed.receive_accepted().await?)?;
     if welcome.node != to.id && !accepts_any_node {
@@ -281,8 +290,7 @@ async fn connect(
     own.check_cluster(&welcome.cluster)?;
     let proved_transcript = [&transcript[..], &welcome_bytes].concat();
     find_proved(&[secret], Role::Responder, &proved_transcript, &their_proof)?;
-    let bounds = (own.frame_max, welcome.frame_max);
-    Ok(own.connection(framed, Role::Caller, (&transcript, secret), bounds))
+    Ok(own.connection(framed, secret, welcome.frame_max))
 }
 
 /// Authenticates an incoming connection, and returns it with the caller's identity.
@@ -299,9 +307,10 @@ pub(super) async fn accept(
         return Err(rejection.into());
     }
     tcp.write_all(&[hello::ACCEPTED]).await?;
+    let mut prelude = opening.to_vec();
     let (stream, certificate): (Box<dyn ByteStream>, _) = match &*credentials {
-        Credentials::Tls(tls) => {
-            let accepting = tls.acceptor.accept(tcp).into_fallible();
+        Credentials::Tls(Tls { acceptor, .. }) | Credentials::Secrets(_, acceptor, _) => {
+            let accepting = acceptor.accept(tcp).into_fallible();
             let stream = match accepting.await {
                 Ok(stream) => stream,
                 Err((error, tcp)) => {
@@ -309,18 +318,17 @@ pub(super) async fn accept(
                     return Err(error.into());
                 }
             };
+            prelude.extend(channel_binding(stream.get_ref().1)?);
             let chain = stream.get_ref().1.peer_certificates();
             let first = chain.and_then(<[_]>::first).map(|one| one.clone().into_owned());
             (Box::new(stream), first)
         }
-        _ => (Box::new(tcp), None),
+        Credentials::Open => (Box::new(tcp), None),
     };
     let mut framed = FramedStream::over(stream);
-    match accept_hello(own, &credentials, &mut framed, &opening, certificate).await {
-        Ok((hello, transcript, secret)) => {
-            let bounds = (own.frame_max, hello.frame_max);
-            let authenticated = (&transcript[..], secret);
-            let connection = own.connection(framed, Role::Responder, authenticated, bounds);
+    match accept_hello(own, &credentials, &mut framed, &prelude, certificate).await {
+        Ok((hello, secret)) => {
+            let connection = own.connection(framed, secret, hello.frame_max);
             let is_client = hello.node.is_empty();
             Ok((connection, if is_client { Caller::Client } else { Caller::Node(hello.node) }))
         }
@@ -345,21 +353,21 @@ async fn drain(mut tcp: Socket<TcpStream>) {
     }
 }
 
-/// Checks the caller's hello and proof. Also returns the transcript up to the proof, and the secret
-/// that the caller used.
+/// Checks the caller's hello and proof. `prelude` is the opening and the channel binding. Also
+/// returns the secret that the caller used.
 async fn accept_hello<'a>(
     own: &Identity,
     credentials: &'a Credentials,
     framed: &mut FramedStream,
-    opening: &[u8],
+    prelude: &[u8],
     certificate: Option<CertificateDer<'static>>,
-) -> Result<(Hello, Vec<u8>, Option<&'a Secret>), HandshakeError> {
+) -> Result<(Hello, Option<&'a Secret>), HandshakeError> {
     let hello_bytes = framed.receive().await?;
     let hello = Hello::decode(hello_bytes.clone())?;
     check_caller(own, credentials, &hello, certificate)?;
     let challenge = fresh_nonce()?;
     framed.send(&hello::accepted(&[&challenge])).await?;
-    let transcript = [opening, &hello_bytes, &challenge].concat();
+    let transcript = [prelude, &hello_bytes, &challenge].concat();
     let their_proof = framed.receive().await?;
     let secret = find_proved(&credentials.choices(), Role::Caller, &transcript, &their_proof)?;
     let (cluster, node) = (own.cluster.clone(), own.node.clone());
@@ -367,7 +375,7 @@ async fn accept_hello<'a>(
     let welcome = Welcome { cluster, node, frame_max }.encode();
     let own_proof = proof(secret, Role::Responder, &[&transcript[..], &welcome].concat());
     framed.send(&hello::accepted(&[&welcome, &own_proof])).await?;
-    Ok((hello, transcript, secret))
+    Ok((hello, secret))
 }
 
 fn check_caller(

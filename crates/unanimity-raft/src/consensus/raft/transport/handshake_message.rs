@@ -4,7 +4,7 @@
 //! caller                                       answerer
 //! magic, version, security          ->
 //!                                   <-         accepted (one byte), or rejected
-//! (with TLS, its handshake follows here)
+//! (with a secret or certificates, the TLS handshake follows here)
 //! hello: cluster, ids, limit, nonce ->
 //!                                   <-         challenge: nonce, or rejected
 //! proof                             ->

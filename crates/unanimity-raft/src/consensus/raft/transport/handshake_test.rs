@@ -6,13 +6,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::client::TlsStream;
 
 use super::handshake::connect_over;
 use super::handshake_message::{SecurityKind, opening};
 use super::message::Message;
 use super::test_kit::{Node, Random, node, node_of, open, options, secret};
 use super::{PeerAddress, Security, TransportError};
+use crate::db::tls::anonymous;
 
 const SECRET: &str = "the secret of the cluster";
 const NEXT: &str = "the next secret of all";
@@ -29,6 +31,14 @@ async fn raw(node: &Node) -> TcpStream {
     TcpStream::connect((node.address.host.as_str(), node.address.port)).await.unwrap()
 }
 
+/// Opens the TLS session of a caller with a secret, without proving anything.
+async fn session_with(node: &Node) -> TlsStream<TcpStream> {
+    let mut tcp = raw(node).await;
+    tcp.write_all(&opening(SecurityKind::Secret)).await.unwrap();
+    assert_eq!(tcp.read_u8().await.unwrap(), 1);
+    anonymous().unwrap().1.connect("node".try_into().unwrap(), tcp).await.unwrap()
+}
+
 /// Reads what the peer sends until it closes the connection.
 async fn fail_until_retry(mut tcp: TcpStream) -> Vec<u8> {
     let mut fail_until_retry = Vec::new();
@@ -43,6 +53,53 @@ async fn a_wrong_secret_is_refused_without_a_reason_and_counted() {
         (node("a", secret("another secret, as long")).await, node("b", secret(SECRET)).await);
     let reason = refused(&a, &b.address).await;
     assert!(reason.contains("rejected this connection") && !reason.contains("know"), "{reason}");
+    b.counts(|counts| counts.refused == 1 && counts.connections == 0).await;
+    assert_eq!(b.echo.asked.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn a_secret_encrypts_the_traffic() {
+    const TEXT: &[u8] = b"Ann lives in Oslo";
+    for (security, is_readable) in [(open(), true), (secret(SECRET), false)] {
+        let (a, b) = (node("a", security.clone()).await, node("b", security).await);
+        let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let through = PeerAddress { port: relay.local_addr().unwrap().port(), ..b.address.clone() };
+        let mut seen = Vec::new();
+        let relaying = async {
+            let (mut inbound, mut outbound) = (relay.accept().await.unwrap().0, raw(&b).await);
+            let ((mut from_a, mut to_a), (mut from_b, mut to_b)) =
+                (inbound.split(), outbound.split());
+            let requests = async {
+                let mut sent = 0;
+                while from_a.read_buf(&mut seen).await.unwrap() > 0 {
+                    to_b.write_all(&seen[sent..]).await.unwrap();
+                    sent = seen.len();
+                }
+            };
+            tokio::join!(requests, tokio::io::copy(&mut from_b, &mut to_a))
+        };
+        tokio::select! {
+            response = a.call(&through, TEXT) => assert_eq!(response.unwrap(), TEXT),
+            _ = relaying => panic!("the connection was closed"),
+        }
+        assert_eq!(seen.windows(TEXT.len()).any(|it| it == TEXT), is_readable);
+    }
+}
+
+#[tokio::test]
+async fn a_proof_is_rejected_in_another_session() {
+    let (a, b) = (node("a", secret(SECRET)).await, node("b", secret(SECRET)).await);
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let through = PeerAddress { port: proxy.local_addr().unwrap().port(), ..b.address.clone() };
+    // A proxy that terminates TLS, and forwards everything unchanged.
+    let forwarding = async {
+        let (mut tcp, _) = proxy.accept().await.unwrap();
+        tcp.read_exact(&mut [0; 8]).await.unwrap();
+        tcp.write_all(&[1]).await.unwrap();
+        let mut inbound = anonymous().unwrap().0.accept(tcp).await.unwrap();
+        let _ = tokio::io::copy_bidirectional(&mut inbound, &mut session_with(&b).await).await;
+    };
+    tokio::join!(refused(&a, &through), forwarding);
     b.counts(|counts| counts.refused == 1 && counts.connections == 0).await;
     assert_eq!(b.echo.asked.load(Ordering::SeqCst), 0);
 }
@@ -145,11 +202,9 @@ async fn a_malformed_handshake_is_dropped() {
     let b = node("b", secret(SECRET)).await;
     let mut random = Random::new();
     for run in 1..=50 {
-        let mut tcp = raw(&b).await;
-        tcp.write_all(&opening(SecurityKind::Secret)).await.unwrap();
-        assert_eq!(tcp.read_u8().await.unwrap(), 1);
-        let _ = tcp.write_all(&[&[0xff; 8][..], &random.bytes(500)].concat()).await;
-        fail_until_retry(tcp).await;
+        let mut session = session_with(&b).await;
+        let _ = session.write_all(&[&[0xff; 8][..], &random.bytes(500)].concat()).await;
+        let _ = session.read_to_end(&mut Vec::new()).await;
         b.counts(|counts| counts.garbage == run).await;
     }
 }

@@ -3,14 +3,14 @@
 //! All calls to a peer are multiplexed over one connection. All tasks exit when the network is
 //! closed or dropped.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, lookup_host};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -49,12 +49,15 @@ impl Network {
     /// Binds the port. Incoming connections wait until [`Network::serve`] is called. All tasks run
     /// on the current runtime.
     pub async fn bind(options: TransportOptions) -> Result<Self, SetupError> {
-        check_exposure(&options.security, &options.own.host)?;
-        check_exposure(&options.security, options.listen_address().0)?;
-        let credentials = CredentialSource::load(&options.security, Some(&options.own.id))?;
-        let bound = TcpListener::bind(options.listen_address()).await;
+        let credentials = credentials_of_node(&options)?;
+        let bound = async { bind_first(lookup_host(options.listen_address()).await?).await }.await;
         let listener = bound.map_err(|error| cannot_listen(&options, &error))?;
         Ok(Self::new(options, credentials, Some(Socket::new(listener)), Handle::current()))
+    }
+
+    /// Rejects the options that [`Network::bind`] would reject before it binds the port.
+    pub fn check(options: &TransportOptions) -> Result<(), SetupError> {
+        credentials_of_node(options).map(drop)
     }
 
     /// Creates the transport of a client, which has no id and no port. Ignores `options.own`.
@@ -218,6 +221,29 @@ impl Drop for Network {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+fn credentials_of_node(options: &TransportOptions) -> Result<CredentialSource, SetupError> {
+    check_exposure(&options.security, &options.own.host)?;
+    check_exposure(&options.security, options.listen_address().0)?;
+    CredentialSource::load(&options.security, Some(&options.own.id))
+}
+
+/// Listens on the first of a name's addresses that this machine has, provided that the port is free
+/// on all of them. Otherwise two processes could run one node, since resolvers vary their order.
+pub(super) async fn bind_first(
+    addresses: impl Iterator<Item = SocketAddr>,
+) -> io::Result<TcpListener> {
+    let (mut seen, mut bound) = (HashSet::new(), Vec::new());
+    let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for address in addresses.filter(|it| seen.insert(*it)) {
+        match TcpListener::bind(address).await {
+            Ok(listener) => bound.push(listener),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            Err(error) => failure = error,
+        }
+    }
+    bound.into_iter().next().ok_or(failure)
 }
 
 pub(super) fn cannot_listen(options: &TransportOptions, error: &io::Error) -> SetupError {

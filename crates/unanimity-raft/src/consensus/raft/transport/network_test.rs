@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
 use super::handshake::accept;
-use super::network::cannot_listen;
+use super::network::{bind_first, cannot_listen};
 use super::test_kit::{PATIENCE, eventually, node, node_of, open, options, secret};
 use super::{Network, SetupError, Transport, TransportError};
 
@@ -178,6 +178,19 @@ async fn a_taken_port_is_named_with_what_to_do() {
         "{error}"
     );
     assert!(error.contains("node b"), "{error}");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_does_not_move_to_another_address_of_its_name() {
+    let first = node("a", open()).await;
+    let at = |last| std::net::SocketAddr::from(([127, 0, 0, last], first.address.port));
+    for order in [[1, 2], [2, 1]] {
+        let error = bind_first(order.map(at).into_iter()).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+    }
+    let listener = bind_first([3, 2, 3].map(at).into_iter()).await.unwrap();
+    assert_eq!(listener.local_addr().unwrap(), at(3));
 }
 
 #[test]

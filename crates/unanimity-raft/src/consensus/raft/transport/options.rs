@@ -34,7 +34,7 @@ pub enum Security {
         /// Whether anyone who can reach the port is trusted to act as a node.
         trusted: bool,
     },
-    /// A shared secret. It provides authentication and integrity, but no encryption.
+    /// A shared secret, which both sides prove inside a TLS session.
     Secret(Secrets),
     /// A shared secret, read from a file that may be replaced while the node is running.
     SecretFile(PathBuf),
@@ -144,6 +144,9 @@ pub enum SetupError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
+    /// The temporary key of the TLS sessions cannot be generated.
+    #[error("cannot generate a key to encrypt the cluster's traffic: {0}")]
+    SessionKey(String),
     /// The node's id is not a valid name for a certificate.
     #[error(
         "tls: node id \"{0}\" is not a valid name for a certificate; use only letters, digits, \
