@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 from . import _engine
 from ._base.forks import live_members
+from ._base.paths import absolute_path
 from ._base.secrets import store_addresses
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
@@ -131,8 +132,7 @@ def _check_connections(least: int, most: int) -> None:
 
 def _path(value: str | os.PathLike[str], what: str) -> str:
     path = os.fspath(value) if isinstance(value, os.PathLike) else value
-    # Make the path absolute, in case the working directory changes later.
-    return os.path.abspath(checked_text(path, what))  # noqa: PTH100
+    return absolute_path(checked_text(path, what), what)
 
 
 # The open stores that own threads and connections, by id.

@@ -1,6 +1,5 @@
 //! YAML parsing and secret handling for `unanimity._config`.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -14,16 +13,15 @@ use unanimity::model::value::Value;
 use crate::errors;
 use crate::values::convert::{from_value, value_or};
 
-/// Reads a file. Returns its tree, whose nodes are built with `make(value, line, text)`, and any
+/// Reads a file. Returns its tree, whose nodes are built with `make(value, line, spelling)`, and any
 /// problems found.
 #[pyfunction]
 pub(crate) fn read_yaml<'py>(
     path: PathBuf,
-    environment: BTreeMap<String, String>,
     make: &Bound<'py, PyAny>,
 ) -> PyResult<(Option<Bound<'py, PyAny>>, Vec<Problem>)> {
     let py = make.py();
-    let read = py.detach(|| errors::catch_panic(|| config::read_file(&path, &environment)));
+    let read = py.detach(|| errors::catch_panic(|| config::read_file(&path)));
     let (root, problems) =
         read.map_err(|panic| errors::exception(py, "InternalError", &panic, &[]))?;
     Ok((root.map(|root| tree(&root, make)).transpose()?, problems))
@@ -32,9 +30,7 @@ pub(crate) fn read_yaml<'py>(
 fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = make.py();
     match &node.content {
-        Content::Scalar { value, text, is_substituted } => {
-            make.call1((from_value(py, value)?, node.line, is_substituted.then_some(text), text))
-        }
+        Content::Scalar { value, text } => make.call1((from_value(py, value)?, node.line, text)),
         Content::List(nodes) => {
             let nodes: PyResult<Vec<_>> = nodes.iter().map(|node| tree(node, make)).collect();
             make.call1((nodes?, node.line))
@@ -46,7 +42,6 @@ fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny
             }
             make.call1((section, node.line))
         }
-        Content::Invalid => make.call1((py.Ellipsis(), node.line)),
     }
 }
 
@@ -54,16 +49,6 @@ fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny
 #[pyfunction]
 pub(crate) fn yaml_scalar(py: Python<'_>, text: &str) -> PyResult<Py<PyAny>> {
     from_value(py, &config::resolve(text))
-}
-
-/// Substitutes environment variables. Raises a `ValueError` that describes the problem and how to
-/// fix it.
-#[pyfunction]
-pub(crate) fn substitute(
-    text: &str,
-    environment: BTreeMap<String, String>,
-) -> PyResult<Option<String>> {
-    config::substitute(text, &environment).map_err(PyValueError::new_err)
 }
 
 /// Returns a copy that uses only the types that a file can contain. `what` names the value in
@@ -83,6 +68,12 @@ pub(crate) fn quoted(given: &Bound<'_, PyAny>) -> PyResult<String> {
 #[pyfunction]
 pub(crate) fn read_secret(py: Python<'_>, name: &str) -> PyResult<String> {
     py.detach(|| config::read_secret(name)).map_err(PyValueError::new_err)
+}
+
+/// Returns the secret in a file's content.
+#[pyfunction]
+pub(crate) fn secret_of<'py>(py: Python<'py>, content: &[u8]) -> Bound<'py, PyBytes> {
+    PyBytes::new(py, &config::secret_of(content))
 }
 
 /// Redacts the passwords in any addresses in a string.

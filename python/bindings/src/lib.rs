@@ -49,7 +49,7 @@ mod _engine {
     use crate::callbacks::call::EarlierResults;
     #[pymodule_export]
     use crate::config::{
-        is_postgres_address, plain_value, quoted, read_secret, read_yaml, secrets_in, substitute,
+        is_postgres_address, plain_value, quoted, read_secret, read_yaml, secret_of, secrets_in,
         without_secrets, yaml_scalar,
     };
     #[cfg(feature = "wheel")]

@@ -10,6 +10,7 @@ import os
 import re
 
 from .._exceptions import ConfigError
+from .paths import absolute_path
 
 
 def checked_journal(journal: object) -> str:
@@ -18,28 +19,23 @@ def checked_journal(journal: object) -> str:
     if not isinstance(path, str) or not path or "\0" in path:
         raise ConfigError(
             'journal must be a path, "memory:", or '
-            f"postgresql://user:password@host:5432/database, got {journal!r}"
+            f"postgresql://user:password@host:5432/database, got {shown_journal(repr(journal))}"
         )
     if is_postgres_journal(url := path.strip()):
         return url
     refuse_address(path)
-    if address := re.match(r"\w+://", path):
-        raise ConfigError(
-            f"journal does not support {address[0]} addresses; use a path, or "
-            "postgresql://user:password@host:5432/database"
-        )
     # ":memory:" is SQLite's name for an in-memory database.
     if path in ("memory:", ":memory:"):
         return "memory:"
-    # Make the path absolute, in case the working directory changes later.
-    return os.path.abspath(path)  # noqa: PTH100
+    return absolute_path(path, "journal")
 
 
 # Malformed PostgreSQL addresses: a scheme that lacks its colon or a slash, a key=value list that
-# cannot be parsed, or a bare user:password@host.
+# cannot be parsed, a bare user:password@host, or a URL after quotes or a prefix such as `jdbc:`.
 _ADDRESS = re.compile(
-    r"^\s*postgres(ql)?(\+\w+)?(://|:?/)"
-    r"|^(\s*\w+\s*=\s*\S+)*\s*\b(host|hostaddr|dbname|password|service)\s*=\s*\S"
+    r"^[\s\"']*postgres(ql)?(\+\w+)?(://|:?/)"
+    r"|^[^/\\]*\w\w://"
+    r"|^[\"']?(\s*\w+\s*=\s*\S+)*\s*\b(host|hostaddr|dbname|password|service)\s*=\s*\S"
     r"|^[^/\\\s]+:[^/\\]*@[^/\\]"
 )
 
@@ -52,11 +48,16 @@ def refuse_address(path: str, what: str = "journal") -> None:
             f"os.environ['NAME'] or the file's content; in a configuration file, use ${{NAME}} "
             "or journal_file"
         )
+    if (address := re.match(r"(?!postgres)\w+://", path)) is not None:
+        raise ConfigError(
+            f"{what} does not support {address[0]} addresses; use a path, or "
+            "postgresql://user:password@host:5432/database"
+        )
     if _ADDRESS.search(path) and not os.path.exists(path):  # noqa: PTH110
         # Omit the value, which may contain a password. As a path, it would even end up on disk.
         raise ConfigError(
             f"{what} looks like a server address but cannot be parsed; use a path, or "
-            "postgresql://user:password@host:5432/database"
+            "postgresql://user:password@host:5432/database without quotes or a prefix"
         )
 
 

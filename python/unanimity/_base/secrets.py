@@ -8,13 +8,13 @@ is logged and otherwise ignored; secrets never appear in messages.
 from __future__ import annotations
 
 import os
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable
 from pathlib import Path
 
-from .._engine import secrets_in
+from .._engine import secret_of, secrets_in
 from .._exceptions import ConfigError
 from .log import logger
+from .paths import absolute_path
 
 _logger = logger("unanimity.secrets")
 
@@ -37,13 +37,14 @@ class Secrets:
     @classmethod
     def of_file(cls, file: str | os.PathLike[str]) -> Secrets:
         """Read the secrets from a file. Raises ConfigError on failure."""
+        file = absolute_path(os.fspath(file), "secret_file")
         # Taken before the read, so that a replacement in between is noticed.
         stamp = _stamp_of(Path(file))
         try:
-            secrets = cls(text_of(Path(file)), os.path.abspath(file))  # noqa: PTH100
+            secrets = cls(text_of(Path(file)), file)
         except (OSError, ConfigError) as error:
             raise ConfigError(
-                f"cannot load the secret from {os.fspath(file)}: {error}",
+                f"cannot load the secret from {file}: {error}",
                 hint=(
                     "specify a small file that contains the secret and is readable by this process"
                 ),
@@ -83,25 +84,8 @@ def _stamp_of(file: Path | None) -> tuple[int, int] | None:
     return facts.st_mtime_ns, facts.st_size
 
 
-_BYTE_ORDER_MARKS = ((BOM_UTF8, "utf-8-sig"), (BOM_UTF16_LE, "utf-16"), (BOM_UTF16_BE, "utf-16"))
-
-
 def text_of(file: Path) -> bytes:
     """Read a secret file, without the whitespace that editors and people add around it."""
-    text = file.read_bytes()
-    # Windows PowerShell writes UTF-16, and some editors start UTF-8 files with a byte order mark.
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if text.startswith(mark):
-            text = text.decode(encoding, "replace").encode()
-    # Any byte of a binary key may look like whitespace.
-    text = text.strip() if _is_text(text) else text.removesuffix(b"\n").removesuffix(b"\r")
-    if not text:
+    if not (text := secret_of(file.read_bytes())):
         raise ConfigError("the secret file is empty")
     return text
-
-
-def _is_text(content: bytes) -> bool:
-    try:
-        return b"".join(content.split()).decode().isprintable()
-    except UnicodeDecodeError:
-        return False

@@ -218,6 +218,7 @@ def _read(
     environment: Mapping[str, str] | None,
     arguments: object,
     optional: Collection[str] = (),
+    earlier: tuple[ConfigSetting, ...] = (),
 ) -> tuple[ConfigSetting, ...]:
     from .reading import ConfigReader
     from .values import Origin, tree_of
@@ -230,13 +231,14 @@ def _read(
     }
     given, overrides = _as_dict(mapping, "config"), _as_dict(arguments, "arguments")
     reader = ConfigReader(readable)
+    reader.read_settings(earlier)
     if path is not None:
         reader.read_file(path)
     if given is not None:
         reader.read_root(tree_of(given, "config"), Origin("mapping"))
     reader.read_environment()
     if overrides is not None:
-        reader.read_root(tree_of(overrides, "arguments", is_literal=True), Origin("argument"))
+        reader.read_root(tree_of(overrides, "arguments"), Origin("argument"))
     return reader.finish(optional)
 
 
@@ -285,8 +287,7 @@ def config_of(config: object, arguments: Mapping[str, Any]) -> CoordinationConfi
         if not arguments:
             return config
         # The environment has already been applied.
-        given = escaped(config.to_mapping(masked=False))
-        return CoordinationConfig.from_mapping(given, environment={}, arguments=arguments)
+        return CoordinationConfig(_read(None, None, {}, arguments, earlier=config.settings()))
     if isinstance(config, Mapping):
         return CoordinationConfig.from_mapping(config, arguments=arguments)
     if isinstance(config, (str, os.PathLike)):
@@ -302,15 +303,6 @@ def partial_config(
 ) -> CoordinationConfig:
     """Read a file, ignoring problems with the `optional` top-level keys and overridden settings."""
     return CoordinationConfig(_read(path, None, None, arguments, optional))
-
-
-def escaped(value: Any) -> Any:
-    """Escape `${` in all strings, so that it is not expanded as an environment variable."""
-    if isinstance(value, dict):
-        return {name: escaped(inner) for name, inner in value.items()}
-    if isinstance(value, list):
-        return [escaped(inner) for inner in value]
-    return value.replace("${", "$${") if isinstance(value, str) else value
 
 
 # The settings that are passed to the engine, without their section names.

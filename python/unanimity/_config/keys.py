@@ -21,6 +21,11 @@ class Kind(NamedTuple):
     secrecy: Literal["address", "secret"] | None = None
     # Whether `null` is a distinct value, rather than equivalent to omitting the key.
     takes_null: bool = False
+    # Whether the value says where data or locks live, or is a secret. Such a value is never blank
+    # and never a placeholder, because its default would silently be another place, or no secret.
+    is_strict: bool = False
+    # Whether the value is a path, which a placeholder must not even begin.
+    path_in: Literal["files", "zookeeper"] | None = None
 
 
 class Key(NamedTuple):
@@ -48,7 +53,7 @@ class Key(NamedTuple):
 
 
 def _choice(*words: str) -> Kind:
-    return Kind("string", words=words)
+    return Kind("string", words=words, is_strict=True)
 
 
 PREFIX = "UNANIMITY_"
@@ -57,8 +62,10 @@ _YEAR = 365 * 86_400
 _BOOL = Kind("boolean")
 _TEXT = Kind("string")
 _TEXTS = Kind("array")
-_ADDRESS = Kind("string", secrecy="address")
-_SECRET = Kind("string", secrecy="secret")
+_PLACE = Kind("string", is_strict=True)
+PATH = _PLACE._replace(path_in="files")
+_ADDRESS = _PLACE._replace(secrecy="address")
+_SECRET = _PLACE._replace(secrecy="secret")
 _SECONDS = Kind("number", 0.001, _YEAR)
 _MILLISECONDS = Kind("integer", 1, 86_400_000)
 _COUNT = Kind("integer", 1, 1_000_000)
@@ -99,7 +106,7 @@ TABLE = (
     ),
     Key(
         "consensus.cluster_nodes",
-        _TEXTS,
+        Kind("array", is_strict=True),
         "The initial members of the cluster, each as `host:port` or `id=host:port`. Use the same "
         "list on every node.",
     ),
@@ -130,7 +137,7 @@ TABLE = (
     ),
     Key(
         "lock_manager.zookeeper.connection_string",
-        _TEXT,
+        _PLACE,
         "The ZooKeeper servers as `host:port,host:port`, optionally followed by `/path` for a "
         "chroot.",
     ),
@@ -142,7 +149,7 @@ TABLE = (
     ),
     Key(
         "lock_manager.zookeeper.lock_root_path",
-        _TEXT,
+        _PLACE._replace(path_in="zookeeper"),
         "The ZooKeeper node under which locks are created.",
         "/memory_os/locks",
     ),
@@ -389,7 +396,7 @@ TABLE = (
     ),
     Key(
         "journal",
-        _ADDRESS,
+        PATH._replace(secrecy="address"),
         "Where decisions are stored: a path, `memory:`, or `postgresql://...`. If you do not set "
         "this, and a cluster has `data_dir` set to a directory, the cluster stores the journal. "
         "Otherwise `database.connection_string` is used, if it is set. Failing that, the cluster "
@@ -418,14 +425,14 @@ TABLE = (
     ),
     Key(
         "cluster",
-        _TEXT,
+        _PLACE,
         "The name of the cluster. Nodes and data from a cluster with a different name are "
         "rejected.",
         "unanimity",
     ),
     Key(
         "data_dir",
-        _TEXT,
+        PATH,
         "The directory that stores this node's log. Default: a subdirectory of `unanimity-raft` "
         "in the working directory. `memory:` keeps the log in memory, and is only for tests.",
     ),
@@ -438,14 +445,14 @@ TABLE = (
     Key(
         "secret",
         _SECRET,
-        "The shared secret that cluster nodes use to authenticate each other: at least 16 "
-        "bytes, and the same on every node. Alternatively, use `tls`.",
+        "The shared secret with which cluster nodes authenticate each other and encrypt their "
+        "traffic: at least 16 bytes, and the same on every node. Alternatively, use `tls`.",
     ),
-    Key("tls.certificate", _TEXT, "The path of this node's certificate (PEM)."),
-    Key("tls.key", _TEXT, "The path of the certificate's private key (PEM)."),
+    Key("tls.certificate", PATH, "The path of this node's certificate (PEM)."),
+    Key("tls.key", PATH, "The path of the certificate's private key (PEM)."),
     Key(
         "tls.authority",
-        _TEXT,
+        PATH,
         "The path of the CA certificate that signs the certificates of all nodes (PEM).",
     ),
     Key(
@@ -473,7 +480,7 @@ TABLE = (
         "The maximum number of events that may be queued for one group in this process.",
         10_000,
     ),
-    Key("event_bus.stream", _TEXT, "The name of the NATS stream.", "UNANIMITY"),
+    Key("event_bus.stream", _PLACE, "The name of the NATS stream.", "UNANIMITY"),
     Key(
         "event_bus.partitions",
         Kind("integer", 1, 1 << 31),
@@ -489,7 +496,7 @@ TABLE = (
     ),
     Key(
         "lock_manager.zookeeper.user",
-        _TEXT,
+        _PLACE,
         "The ZooKeeper user that owns the lock nodes; requires `password`. Other users cannot "
         "access the nodes.",
     ),
@@ -500,18 +507,18 @@ TABLE = (
     ),
     Key(
         "lock_manager.zookeeper.tls_ca",
-        _TEXT,
+        PATH,
         "For TLS: the path of the CA certificates that sign the servers' certificates (PEM). If "
         "not set, prefix the servers with `tls://` to use TLS with the system's trusted CAs.",
     ),
     Key(
         "lock_manager.zookeeper.tls_cert",
-        _TEXT,
+        PATH,
         "For TLS: the path of the client certificate (PEM).",
     ),
     Key(
         "lock_manager.zookeeper.tls_key",
-        _TEXT,
+        PATH,
         "For TLS: the path of the certificate's private key (PEM), unless `tls_cert` contains it.",
     ),
     Key(

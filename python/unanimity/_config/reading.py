@@ -8,23 +8,20 @@ could not be read is marked invalid, so that no rule checks its default instead.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from .. import _engine
 from .._base.log import warn_user
+from .._base.paths import literal_path
 from .._exceptions import ConfigError
 from . import ROOT, ConfigProblem, ConfigSetting
-from .keys import KEYS, PREFIX, Key, Kind
+from .keys import KEYS, PATH, PREFIX, Key
 from .rules import Settings, rule_violations
 from .values import InvalidValue, Node, Origin, masked, nearest, value_of
 
-# What takes the place of an address that a template has left blank.
-_WHEN_BLANK = {
-    "database.connection_string": "no database is used, and the journal may be a local file",
-    "lock_manager.zookeeper.connection_string": "ZooKeeper is not used",
-}
+_MISINDENTED = "is indented with a no-break space (U+00A0)", "replace it with a space"
 _VARIABLES = {key.variable: key for key in KEYS.values()}
 
 
@@ -42,7 +39,8 @@ class ConfigReader:
         self._environment = environment
         self._given: dict[str, _SourcedValue] = {}
         self._invalid: set[str] = set()
-        self._blank: dict[str, Origin] = {}
+        # The keys that a file leaves blank, each with its name there. A later source may set them.
+        self._blank: dict[str, tuple[Origin, str]] = {}
         self._warnings: list[str] = []
         self._problems: list[tuple[Origin, ConfigProblem]] = []
 
@@ -51,11 +49,19 @@ class ConfigReader:
 
     def read_file(self, path: str) -> None:
         origin = Origin("file", os.fsencode(path).decode(errors="replace"))
-        root, problems = _engine.read_yaml(path, self._environment, Node)
+        root, problems = _engine.read_yaml(path, Node)
         for line, key, message, hint in problems:
             self._report(origin.at(line), key, message, hint)
         if root is not None:
             self.read_root(root, origin)
+
+    def read_settings(self, settings: Iterable[ConfigSetting]) -> None:
+        """Start from settings that have already been validated, and keep their origins."""
+        for it in settings:
+            if it.where != "default":
+                self._given[it.key] = _SourcedValue(
+                    it.value, Origin("file", it.where, it.line or 0), it.through
+                )
 
     def read_root(self, root: Node, origin: Origin) -> None:
         """Read the entire tree of a source, with or without the top-level `ROOT` key."""
@@ -71,9 +77,10 @@ class ConfigReader:
             at = origin.at(node.line)
             # Sections with anchors have names such as `x-coordination-service`.
             is_derived = ROOT in name or name.startswith("x-")
-            if not is_derived and get_close_matches(name, [ROOT], cutoff=0.9):
-                self._report(at, name, "is unknown", f"move its settings below {ROOT}")
-            elif name in _children_of(""):
+            is_misspelled = not is_derived and get_close_matches(name, [ROOT], cutoff=0.9)
+            if _is_misindented(name):
+                self._report(at, name.strip(), *_MISINDENTED)
+            elif is_misspelled or name in _children_of(""):
                 self._warnings.append(
                     f"{at.place}: {name} is outside {ROOT}, so it is ignored; if it is meant for "
                     f"unanimity, move it below {ROOT}"
@@ -97,6 +104,8 @@ class ConfigReader:
             self._read_value_file(key, node, origin)
         elif path and _children_of(path):
             self._read_section(path, node, origin)
+        elif _is_misindented(name):
+            self._report(origin, name.strip(), *_MISINDENTED)
         else:
             self._report(origin, path, "is unknown", _suggestion(section, name))
 
@@ -121,11 +130,8 @@ class ConfigReader:
                 self._report(origin, "", "does not match any setting", f"did you mean {meant}?")
 
     def _read_value(self, key: Key, node: Node, origin: Origin, through: str | None = None) -> None:
-        if node.value is ...:
-            self._invalid.add(key.path)
-            return
         try:
-            value = value_of(key, node, self._environment)
+            value = value_of(key, node, self._variables_for(origin))
         except InvalidValue as wrong:
             self._report(origin, key.path, *wrong.args)
             self._invalid.add(key.path)
@@ -134,30 +140,33 @@ class ConfigReader:
         if value is not None or key.kind.takes_null:
             self._given[key.path] = _SourcedValue(value, origin, through)
             self._invalid.discard(key.path)
-        elif key.path in _WHEN_BLANK and origin.source == "file":
-            self._blank[key.path] = origin
+        elif key.kind.is_strict and node.spelling == "":
+            self._blank[key.path] = origin, key.path
+
+    def _variables_for(self, origin: Origin) -> dict[str, str] | None:
+        # An argument is a value of the program, in which `${` has no meaning.
+        return None if origin.source == "argument" else self._environment
 
     def _read_value_file(self, key: Key, node: Node, origin: Origin) -> None:
         """Read the value of a key from the file that `node` names."""
-        if node.value is ...:
-            self._invalid.add(key.path)
-            return
         path = f"{key.path}_file"
         try:
-            name = _file_name(node, self._environment)
+            name = _file_name(node, self._variables_for(origin))
             if name is None:
+                if node.spelling == "":
+                    self._blank[key.path] = origin, path
                 return
             given = self._given.get(key.path)
             if given and given.through is None and given.origin.source == origin.source:
                 self._report(
                     origin, path, f"cannot be used together with {key.path}", "set only one of them"
                 )
-            text = _read_secret_file(name)
+            text = _read_secret_file(name, is_written=node.text is None and name == node.value)
         except InvalidValue as wrong:
             self._report(origin, path, *wrong.args)
             self._invalid.add(key.path)
             return
-        self._read_value(key, Node(text, text=text), origin, through=name)
+        self._read_value(key, Node(text, text=text), origin, through=literal_path(name))
 
     def _is_needed(self, origin: Origin, path: str, optional: Collection[str]) -> bool:
         """Whether a problem matters to a program that does without the `optional` keys."""
@@ -170,6 +179,10 @@ class ConfigReader:
 
     def finish(self, optional: Collection[str] = ()) -> tuple[ConfigSetting, ...]:
         """Return one setting per key, in table order. Raises ConfigError with all problems."""
+        for path, (origin, name) in self._blank.items():
+            if path not in self._given and path not in self._invalid:
+                self._report(origin, name, "is blank", "set it, or remove it")
+                self._invalid.add(path)
         found = {
             path: self._given.get(path) or _SourcedValue(key.default) for path, key in KEYS.items()
         }
@@ -187,11 +200,6 @@ class ConfigReader:
             error = ConfigError("\n".join(map(str, problems)))
             error.problems = problems
             raise error
-        for path, origin in self._blank.items():
-            if path not in self._given:
-                warn_user(
-                    f"{origin.place}: {path} is blank, so {_WHEN_BLANK[path]}; set it, or remove it"
-                )
         for warning in self._warnings:
             warn_user(warning)
         return tuple(
@@ -200,23 +208,26 @@ class ConfigReader:
         )
 
 
-def _file_name(node: Node, environment: dict[str, str]) -> str | None:
-    hint = "specify the path of a file"
+def _file_name(node: Node, environment: dict[str, str] | None) -> str | None:
     if isinstance(node.value, (dict, list)):
-        raise InvalidValue("is not a string", hint)
-    try:
-        name: str | None = value_of(Key("", Kind("string"), ""), node, environment)
-    except InvalidValue as wrong:
-        raise InvalidValue(wrong.args[0], hint) from None
+        raise InvalidValue("is not a string", "specify the path of a file")
+    name: str | None = value_of(Key("", PATH, ""), node, environment)
     return name
 
 
-def _read_secret_file(name: str) -> str:
+def _read_secret_file(name: str, *, is_written: bool) -> str:
     try:
         return _engine.read_secret(name)
     except ValueError as error:
         hint = "specify the path of a small text file that this process can read"
-        raise InvalidValue(str(error), hint) from None
+        # By mistake, the name may be the secret itself.
+        shown = _engine.quoted(name) if is_written else "a path"
+        raise InvalidValue(f"is {shown}, {error}", hint) from None
+
+
+def _is_misindented(name: str) -> bool:
+    """Whether a setting was copied from a page that indents with characters that YAML keeps."""
+    return name.startswith("\xa0") and any(name.strip() in path.split(".") for path in KEYS)
 
 
 def _children_of(section: str) -> list[str]:

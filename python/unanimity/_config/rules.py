@@ -132,7 +132,10 @@ def _database(settings: Settings) -> Violations:
     # SQLAlchemy URLs include a driver name: `postgresql+asyncpg`.
     if has_scheme and scheme.partition("+")[0] not in ("postgresql", "postgres"):
         hint = "use postgresql://user:password@host:5432/database"
-        yield _DATABASE, f"is a {scheme}:// URL, which is not supported", hint
+        # Whatever precedes a scheme may be a password.
+        is_scheme = re.fullmatch(r"[\w+]+", scheme)
+        kind = f"a {scheme}:// URL, which is not supported" if is_scheme else "not a PostgreSQL URL"
+        yield _DATABASE, f"is {kind}", hint
 
 
 def _bare_numbers(settings: Settings) -> Violations:
@@ -165,7 +168,7 @@ def _tls(settings: Settings) -> Violations:
         yield (
             given[0],
             "cannot be used together with secret",
-            ("set only one of them; tls also encrypts the traffic"),
+            "set only one of them",
         )
 
 

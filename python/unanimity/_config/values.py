@@ -11,8 +11,10 @@ from difflib import get_close_matches
 from typing import Any, Literal, NamedTuple
 
 from .. import _engine
-from . import ROOT, ConfigProblem, escaped
+from .._base.paths import PLACEHOLDER, with_home
+from . import ROOT, ConfigProblem
 from .keys import Key, Kind
+from .variables import substituted, written_part
 
 _MASK = "***"
 BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
@@ -23,19 +25,40 @@ class InvalidValue(Exception):
     """An invalid value. The arguments are the problem and how to fix it."""
 
 
-def value_of(key: Key, node: Node, environment: dict[str, str]) -> Any:
-    """Return a node's value for a key, with `${NAME}` expanded. Raises InvalidValue."""
+def value_of(key: Key, node: Node, environment: dict[str, str] | None) -> Any:
+    """Return a node's value for a key. Raises InvalidValue.
+
+    `${NAME}` is expanded, unless `environment` is None.
+    """
     if isinstance(node.value, dict) or (isinstance(node.value, list) and key.kind.type != "array"):
         raise InvalidValue(f"is {node.description}", _valid_values(key.kind))
     if isinstance(node.value, list):
-        return [_item(key, item, environment) for item in node.value if item.value is not ...]
-    text = node.text
-    # For a file, the reader has already expanded the references, because quoting matters there.
-    if text is None and isinstance(node.value, str) and "${" in node.value:
-        try:
-            text = _engine.substitute(node.value, environment)
-        except ValueError as error:
-            raise InvalidValue(*error.args) from None
+        return [_item(key, item, environment) for item in node.value]
+    try:
+        value = _scalar(key, node, _expanded(key.kind, node, environment))
+        return with_home(value) if value and key.kind.path_in == "files" else value
+    except ValueError as error:
+        raise InvalidValue(*error.args) from None
+
+
+def _expanded(kind: Kind, node: Node, environment: dict[str, str] | None) -> str | None:
+    """Return a node's text if it comes from the environment, even in part."""
+    if node.text is not None or not isinstance(node.value, str):
+        return node.text
+    text, written = None, node.value
+    if environment is not None and "${" in written:
+        text, written = substituted(written, environment), written_part(written, environment)
+    find = PLACEHOLDER.match if kind.path_in else PLACEHOLDER.fullmatch
+    if kind.is_strict and find(written.strip()):
+        raise InvalidValue(
+            f"{'begins with' if kind.path_in else 'is'} a placeholder that is not expanded",
+            "write ${NAME} to insert an environment variable; $NAME, $(NAME), {{ NAME }} and "
+            "%NAME% are not supported",
+        )
+    return text
+
+
+def _scalar(key: Key, node: Node, text: str | None) -> Any:
     is_text = key.kind.type in ("string", "array")
     if text is not None:
         value = text if is_text else _engine.yaml_scalar(text.strip())
@@ -60,11 +83,13 @@ def _converted(key: Key, value: Any) -> Any:
     return value
 
 
-def _item(key: Key, node: Node, environment: dict[str, str]) -> Any:
+def _item(key: Key, node: Node, environment: dict[str, str] | None) -> Any:
     if isinstance(node.value, (dict, list)):
         raise InvalidValue(f"contains {node.description}", _valid_values(key.kind))
     # Give the key a default, so that the item cannot be null.
-    return value_of(key._replace(kind=Kind("string"), initial=""), node, environment)
+    return value_of(
+        key._replace(kind=key.kind._replace(type="string"), initial=""), node, environment
+    )
 
 
 def _checked(key: Key, value: Any, *, can_show: bool) -> Any:
@@ -89,7 +114,8 @@ def _is_valid(kind: Kind, value: object) -> bool:
     if isinstance(value, (int, float)):
         types = ("integer", "number") if isinstance(value, int) else ("number",)
         return kind.type in types and kind.least <= value <= kind.greatest
-    is_text = isinstance(value, str) and value != "" and "\0" not in value
+    is_text = isinstance(value, str) and "\0" not in value
+    is_text = is_text and bool(str(value).strip() if kind.is_strict else value)
     return is_text and kind.type == "string" and not kind.words
 
 
@@ -165,15 +191,15 @@ class Origin(NamedTuple):
 
 
 class Node(NamedTuple):
-    """A scalar, a list of nodes or a dict of nodes; `...` if the reader reported a problem."""
+    """A scalar, a list of nodes or a dict of nodes."""
 
     value: Any
     # For an entry of a section, the line of its key.
     line: int = 0
-    # The raw text of a scalar from the environment. The key's type determines how it is parsed.
-    text: str | None = None
     # The text of a scalar in a file, such as "1.10" for the number 1.1.
     spelling: str | None = None
+    # The raw text of a scalar from the environment. The key's type determines how it is parsed.
+    text: str | None = None
 
     @property
     def description(self) -> str:
@@ -198,13 +224,9 @@ _TYPE_NAMES: dict[type, str] = {
 }
 
 
-def tree_of(mapping: dict[str, Any], what: str, *, is_literal: bool = False) -> Node:
-    """Return the tree of a mapping. `what` names it in the error for an unsupported value.
-
-    If `is_literal` is true, `${` is not expanded as an environment variable.
-    """
-    plain = _engine.plain_value(mapping, what)
-    return _node_of(escaped(plain) if is_literal else plain)
+def tree_of(mapping: dict[str, Any], what: str) -> Node:
+    """Return the tree of a mapping. `what` names it in the error for an unsupported value."""
+    return _node_of(_engine.plain_value(mapping, what))
 
 
 def _node_of(value: object) -> Node:

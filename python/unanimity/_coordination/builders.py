@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
+from .._base.paths import literal_path
 from .._config import CoordinationConfig
 from .._config.node import check_authentication, cluster_keeps_journal, has_cluster, node_id_of
 from .._exceptions import ConfigError
@@ -44,14 +45,14 @@ def consensus_of(
     check_authentication(config)
     from .._backends.consensus.raft import RaftConsensusService
 
-    tls = {name: getattr(config.tls, name) for name in _TLS}
+    tls: dict[str, Any] = {name: _path(config, f"tls.{name}") for name in _TLS}
     secret_file = config.setting("secret").through
     return RaftConsensusService(
         this,
         consensus.cluster_nodes,
         consensus.election_timeout_ms,
         consensus.heartbeat_interval_ms,
-        data_dir=config.data_dir,
+        data_dir=_path(config, "data_dir"),
         tls=None if None in tls.values() else tls,
         secret=config.secret if secret_file is None else None,
         secret_file=secret_file,
@@ -66,12 +67,18 @@ def consensus_of(
 def journal_of(config: CoordinationConfig, node: object = None) -> str | None:
     """Return the configured journal, or None. `node` is a node that the caller passed in."""
     if config.journal is not None:
-        journal: str = config.journal
-        return journal
+        return _path(config, "journal")
     if cluster_keeps_journal(config, node):
         return None
     database: str | None = config.database.connection_string
     return _address(database) if database is not None else None
+
+
+def _path(config: CoordinationConfig, key: str) -> str | None:
+    """Return a path. What a variable has put there is literal, whatever it looks like."""
+    setting = config.setting(key)
+    path: str | None = setting.value
+    return path if path is None or setting.where == "argument" else literal_path(path)
 
 
 def _address(database: str) -> str:

@@ -6,33 +6,24 @@ They open nothing and change nothing. Invariant: secrets are redacted in all out
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
 from .._base.formatting import plain
 from .._config import CoordinationConfig
 from .._config.node import (
-    check_authentication,
     cluster_keeps_journal,
     data_dir_of,
     durability_warnings,
     has_cluster,
 )
 from .._config.view import config_view
-from .._coordination.builders import (
-    alerting_of,
-    consensus_of,
-    event_bus_of,
-    journal_of,
-    lock_manager_of,
-)
-from .._exceptions import ConfigError
+from .._coordination.builders import journal_of
+from .._exceptions import ConfigError, ConfigProblem
 from .._views.text import text_of
+from .config_start import start_errors
 from .output import print_json
 from .services import CLUSTER, node_folder
-
-_CANNOT_START = "a service cannot start with this configuration alone"
 
 
 def config_verb(arguments: Namespace) -> int:
@@ -59,15 +50,16 @@ def take_environment(arguments: Namespace) -> None:
 def _check(arguments: Namespace) -> int:
     try:
         config = CoordinationConfig.from_yaml(arguments.file)
+        problems = [_problem(arguments.file, *found) for found in start_errors(config)]
     except ConfigError as error:
         if not error.problems:
             raise
+        problems = list(error.problems)
+    if problems:
         if arguments.json:
-            print_json(
-                {"file": arguments.file, "problems": [*map(asdict, error.problems)], "notes": []}
-            )
+            print_json({"file": arguments.file, "problems": [*map(asdict, problems)], "notes": []})
         else:
-            print(*map(plain, error.problems), sep="\n")
+            print(*map(plain, problems), sep="\n")
         return 1
     notes = notes_on(config)
     warnings = [f"warning: {what}; {remedy}" for what, remedy in durability_warnings(config)]
@@ -84,31 +76,21 @@ def _check(arguments: Namespace) -> int:
     return 0
 
 
-def notes_on(config: CoordinationConfig, *, lacking: str | None = _CANNOT_START) -> list[str]:
-    """Return notes about a configuration that is valid but may not work as intended.
+def _problem(file: str, section: str, error: ConfigError) -> ConfigProblem:
+    hint = error.hint or ""
+    message = str(error).removesuffix(f"; {hint}")
+    return ConfigProblem(file, None, section, message, hint, f"{file}: {error}")
 
-    `lacking` introduces each setting that a service would need. With None, those are left out.
-    """
-    notes = []
-    if config.database.connection_string is not None and cluster_keeps_journal(config):
-        notes.append(
-            "data_dir is set, so the cluster stores the journal and no journal tables are "
-            "created in the database; for a new cluster to keep its journal in the database "
-            "instead, set journal to the database's address"
-        )
-    factories: list[Callable[[], Any]] = [
-        lambda: check_authentication(config) if has_cluster(config) else None,
-        lambda: consensus_of(config),
-        lambda: lock_manager_of(config) if config.lock_manager.backend != "raft" else None,
-        lambda: event_bus_of(config, journal_of(config)),
-        lambda: alerting_of(config),
+
+def notes_on(config: CoordinationConfig) -> list[str]:
+    """Return notes about a configuration that is valid but may not work as intended."""
+    if config.database.connection_string is None or not cluster_keeps_journal(config):
+        return []
+    return [
+        "data_dir is set, so the cluster stores the journal and no journal tables are "
+        "created in the database; for a new cluster to keep its journal in the database "
+        "instead, set journal to the database's address"
     ]
-    for make in factories if lacking else ():
-        try:
-            make()
-        except ConfigError as error:
-            notes.append(f"{lacking}: {error}")
-    return list(dict.fromkeys(notes))
 
 
 def _show(arguments: Namespace) -> int:

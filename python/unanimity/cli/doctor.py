@@ -29,6 +29,7 @@ from .._observe.history.records import CoordinationRecord, history_filter
 from .._operate.control.stuck import causes_of
 from .._views.text import terminal_columns, text_table
 from .config import notes_on
+from .config_start import start_errors
 from .doctor_address import address_findings
 from .doctor_certificates import certificate_findings
 from .doctor_cluster import cluster_findings, quorum_findings, zookeeper_findings
@@ -112,7 +113,11 @@ def _findings(arguments: Namespace) -> Iterator[Finding]:
     yield from _health_findings(problems, {it.check for it in found if it.severity == "bad"})
     if config is not None:
         yield from (warning("durability", *found) for found in durability_warnings(config))
-        yield from (note("configuration", text) for text in notes_on(config, lacking=lacking))
+        yield from (note("configuration", text) for text in notes_on(config))
+        for section, error in start_errors(config) if lacking else ():
+            # The journal has its own findings.
+            if section != "journal":
+                yield note("configuration", f"{lacking}: {error}")
     yield from certificate_findings()
 
 

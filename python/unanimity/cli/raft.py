@@ -90,7 +90,6 @@ def client_of(arguments: Namespace) -> RaftClient:
     if given and len(given) < len(TLS_FILES):
         missing = ", ".join(f"--tls-{name}" for name in TLS_FILES if name not in given)
         raise ConfigError(f"TLS requires three files; also specify {missing}")
-    # The engine reads a file as a node does, which includes the reading of earlier releases.
     credentials = {"secret_file": arguments.secret_file, "tls": files if given else None}
     if arguments.secret_file is not None:
         checked_secret(text_of(Path(arguments.secret_file)))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import logging
 import sys
 import traceback
@@ -19,6 +20,7 @@ import pytest
 
 from servers.server_places import closed_address, free_port
 from unanimity import (
+    ConfigError,
     CoordinationConfig,
     CoordinationService,
     NatsEventBus,
@@ -27,6 +29,7 @@ from unanimity import (
     WebhookAlerting,
     ZooKeeperLockManager,
 )
+from unanimity._config.keys import KEYS
 from unanimity._engine import without_secrets
 from unanimity._values.masking.credentials import secrets_in_value
 from unanimity.cli import main
@@ -197,3 +200,37 @@ def test_the_search_for_secrets_keeps_no_personal_data() -> None:
     references = sys.getrefcount(person)
     assert secrets_in_value({"name": person}) == set()
     assert sys.getrefcount(person) == references
+
+
+SPELLINGS = (
+    "postgresql://ann:PW@127.0.0.1:PORT/db",
+    '"postgresql://ann:PW@127.0.0.1:PORT/db"',
+    "'host=127.0.0.1 password=PW'",
+    "jdbc:postgresql://127.0.0.1:PORT/db?user=ann&password=PW",
+    "ann:PW@postgresql://127.0.0.1:PORT/db",
+    "${UNSET:postgresql://ann:PW@127.0.0.1:PORT/db}",
+    "${UNSET-PW}",
+    "${UNSET:-PW",
+)
+
+
+@pytest.mark.parametrize("key", [*KEYS, *(f"{it}_file" for it in KEYS if KEYS[it].takes_file)])
+def test_no_setting_shows_a_password(
+    key: str, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for spelling in SPELLINGS:
+        setting: Any = address_of(spelling, "")
+        if key in KEYS and KEYS[key].kind.type == "array":
+            setting = [setting]
+        for name in reversed(key.split(".")):
+            setting = {name: setting}
+        Path("F").write_text(json.dumps({"coordination_service": setting}))
+        for verb in ("check", "show"):
+            main(["config", verb, "F"])
+        shown = list(capsys.readouterr())
+        try:
+            shown.append(repr(CoordinationService.from_config("F", {}).config))
+        except ConfigError as error:
+            shown.append(str(error))
+        assert SECRET not in str(shown), spelling

@@ -35,15 +35,14 @@ def wrong(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_check_of_a_right_file_says_so_and_notes_what_is_missing(design: str) -> None:
+def test_check_names_what_a_start_would_lack(design: str) -> None:
     done = run("config", "check", design)
-    assert (done.returncode, done.stderr) == (0, "")
-    first, *notes = done.stdout.splitlines()
-    assert first == f"{design}: 30 settings, valid, but see below"
-    assert all(note.startswith("note: ") for note in notes)
-    assert "node_id is not set" in notes[-1]
-    named = run("config", "check", design, UNANIMITY_NODE_ID="coordination-node-1:7000")
-    assert "node_id" not in named.stdout
+    assert (done.returncode, done.stderr) == (1, "")
+    secret, node = done.stdout.splitlines()
+    assert "without tls or a secret" in secret and "node_id is not set" in node
+    lacking = {"UNANIMITY_NODE_ID": "coordination-node-1:7000", "UNANIMITY_SECRET": "x" * 16}
+    done = run("config", "check", design, **lacking)
+    assert (done.returncode, done.stdout) == (0, f"{design}: 32 settings, no problems found\n")
 
 
 def test_check_tells_every_problem_with_its_line_and_exits_with_1(wrong: str) -> None:

@@ -9,7 +9,8 @@ import pytest
 import yaml
 
 import suite
-from unanimity import ConfigError, CoordinationConfig
+from unanimity import ConfigError, CoordinationConfig, _engine
+from unanimity._config.values import Node
 
 APPLICATION = """\
 logging:
@@ -112,3 +113,89 @@ def test_a_section_that_is_named_like_a_setting_causes_a_warning(tmp_path):
     text = "coordination_service: {}\ndatabase:\n  connection_string: ${NOT_SET}\n"
     with pytest.warns(RuntimeWarning, match=r"config.yaml:2: database is outside coordination_s"):
         assert read(tmp_path, text).database.connection_string is None
+
+
+def structure(node):
+    if isinstance(node.value, dict):
+        return {name: structure(it) for name, it in node.value.items()}
+    return [*map(structure, node.value)] if isinstance(node.value, list) else node.spelling
+
+
+def random_text(chance):
+    """Return a document in one of PyYAML's styles, reformatted as people and templates do."""
+    words = ["a", "b c", "zk1:2181", "x: y", "#", "it's", "a\nb", "", "-", "\xe4", "http://h/?q"]
+    made = []
+
+    def value(depth):
+        kind = chance.randrange(5) if depth else 0
+        if kind == 4 and made:
+            return chance.choice(made)
+        if kind in (0, 4):
+            return chance.choice(words)
+        items = [value(depth - 1) for _ in range(chance.randrange(4))]
+        made.append(items if kind == 1 else dict(zip(chance.sample(words, 3), items, strict=False)))
+        return made[-1]
+
+    text = yaml.safe_dump(
+        {"app": value(2), "coordination_service": {"a": value(3), "b": value(3)}},
+        default_flow_style=chance.choice([True, False, None]),
+        default_style=chance.choice([None, None, '"', "'", "|", ">"]),
+        indent=chance.randint(2, 5),
+        width=chance.choice([10, 80]),
+        explicit_start=chance.random() < 0.2,
+    )
+    for old, new in (("[", "[\n"), ("]", "\n]"), ("}", "\n  }"), (", ", ",\n"), ("]", ",]")):
+        text = text.replace(old, new) if chance.random() < 0.3 else text
+    for new in (" # a comment\n", "\r\n", "\n\n"):
+        text = text.replace("\n", new) if chance.random() < 0.2 else text
+    return text.rstrip() if chance.random() < 0.3 else text
+
+
+def test_generated_files_have_the_structure_that_pyyaml_finds(tmp_path):
+    chance, path, compared = random.Random(suite.seed()), tmp_path / "config.yaml", 0
+    for _ in range(suite.sized(gate=300, long=5_000)):
+        text = random_text(chance)
+        try:
+            expected = yaml.load(text, yaml.BaseLoader)["coordination_service"]
+        except (yaml.YAMLError, KeyError):
+            continue
+        path.write_bytes(text.encode(chance.choice(["utf-8", "utf-8-sig", "utf-16"])))
+        root, problems = _engine.read_yaml(str(path), Node)
+        assert root is not None, (text, problems)
+        if not any("twice" in it[2] for it in problems):
+            assert structure(root)["coordination_service"] == expected, text
+            compared += 1
+    assert compared > 150
+
+
+LAUGHS = "".join(f"x{it}: &a{it} [{f'*a{it - 1}, ' * 10}]\n" for it in range(1, 10))
+SECTIONS = {
+    "complex keys": "? [a, b]\n: 1\napp: {[a]: 1, ? {b: c} : 2}\n",
+    "an alias as a key": "a: &name x\n*name : 1\napp: {*name : 1}\n",
+    "a cycle": "app: &app {again: *app}\n",
+    "duplicates": "app: 1\napp: 2\n",
+    "depth": f"app: {'[' * 200}{']' * 200}\n",
+    "aliases": f"x0: &a0 a\n{LAUGHS}",
+    "size": "app:\n" + "".join(f"  key{it}: a value\n" for it in range(30_000)),
+    "tags": "app: !!set {a, b}\nother: !Ref [a]\n",
+    "a bad merge": "app: {<<: 5}\n",
+    "a block at the end": "app: |\n  text",
+}
+
+
+@pytest.mark.parametrize("case", SECTIONS)
+def test_no_valid_section_of_the_application_stops_the_service(tmp_path, case):
+    assert read(tmp_path, f"coordination_service: {{cluster: x}}\n{SECTIONS[case]}").cluster == "x"
+
+
+def test_a_section_that_is_named_almost_like_ours_causes_a_warning(tmp_path):
+    with pytest.warns(RuntimeWarning, match=r"config.yaml:2: coordination_servce is outside"):
+        read(tmp_path, "coordination_service: {}\ncoordination_servce: {}\n")
+
+
+@pytest.mark.parametrize(
+    "line", ["\xa0\xa0journal: a.db\n", "  \xa0journal: a.db\n", "  journal:\xa0a\n  cluster: a\n"]
+)
+def test_a_no_break_space_is_named(tmp_path, line):
+    with pytest.raises(ConfigError, match=r"(yaml:2: .*U\+00A0|U\+00A0\) on line 2)"):
+        read(tmp_path, f"coordination_service:\n{line}")

@@ -209,12 +209,8 @@ NO_SETTINGS = [
         "F:3: contains more than one document; use one document per file",
     ),
     (
-        f"{ROOT}coordination_servce: {{}}\n",
-        "F:2: coordination_servce is unknown; move its settings below coordination_service",
-    ),
-    (
         f"app: &app {{cluster: '${{NO_SUCH}}'}}\n{ROOT}  <<: *app\n",
-        "F:1: app.cluster refers to the environment variable NO_SUCH, which is not set; set it, "
+        "F:1: cluster refers to the environment variable NO_SUCH, which is not set; set it, "
         "or add a default with ${NO_SUCH:-default}",
     ),
     (
@@ -270,7 +266,7 @@ def test_what_a_file_may_cost_is_bounded() -> None:
     assert "is unknown" not in problems_of(f"a: {'[' * 5_000}{']' * 5_000}")[0]
     indented = "".join(" " * level + "a:\n" for level in range(200))
     assert "nested more than 32 levels deep" in problems_of(indented)[0]
-    assert "larger than 262144 bytes" in problems_of(f"# {'x' * (300 << 10)}\n")[0]
+    assert "larger than 16777216 bytes" in problems_of(f"# {'x' * (16 << 20)}\n")[0]
 
 
 def test_a_variable_that_is_nearly_a_setting_is_told_and_others_are_left_alone() -> None:

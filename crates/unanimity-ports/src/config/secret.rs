@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::Read;
 
-use super::encoding::decode;
 use crate::model::value::Value;
 
 /// The string that is shown in place of a secret.
@@ -11,26 +10,28 @@ const MASK: &str = "***";
 /// The maximum size of a secret file.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads a secret file. `Err` is phrased to follow the setting's key in a message.
+/// Reads a secret file. `Err` is phrased to follow the file's name in a message.
 pub fn read_secret(name: &str) -> Result<String, String> {
-    let unreadable = |error: std::io::Error| format!("is {name:?}, which cannot be read: {error}");
+    let unreadable = |error: std::io::Error| format!("which cannot be read: {error}");
     let mut bytes = Vec::new();
     let file = File::open(name).map_err(unreadable)?;
     file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > SECRET_BYTES_MAX {
-        return Err(format!("is {name:?}, which is larger than {SECRET_BYTES_MAX} bytes"));
+        return Err(format!("which is larger than {SECRET_BYTES_MAX} bytes"));
     }
-    let text = decode(&bytes).map_err(|_| format!("is {name:?}, which is not UTF-8"))?;
-    let text = text.trim_ascii();
-    if text.is_empty() { Err(format!("is {name:?}, which is empty")) } else { Ok(text.to_owned()) }
+    let text = String::from_utf8(secret_of(&bytes)).map_err(|_| "which is not UTF-8".to_owned())?;
+    if text.is_empty() { Err("which is empty".to_owned()) } else { Ok(text) }
 }
 
-/// Returns the content of a secret file without the whitespace that editors and people add around
-/// it, or `None` if the file is binary.
-pub fn secret_text(bytes: &[u8]) -> Option<String> {
-    let text = decode(bytes).ok()?;
-    let is_binary = text.contains(|it: char| it.is_control() && !it.is_ascii_whitespace());
-    (!is_binary).then(|| text.trim_ascii().to_owned())
+/// Returns the secret in a file's content, without the whitespace that editors and people add
+/// around it. Any byte of a binary key may look like whitespace, so that loses only a final newline.
+pub fn secret_of(content: &[u8]) -> Vec<u8> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(content);
+    if is_malformed || text.contains(|it: char| it.is_control() && !it.is_ascii_whitespace()) {
+        let line = content.strip_suffix(b"\n").unwrap_or(content);
+        return line.strip_suffix(b"\r").unwrap_or(line).to_vec();
+    }
+    text.trim_ascii().into()
 }
 
 /// The prefix of each line that holds an additional secret.
@@ -153,7 +154,14 @@ fn password_length(text: &str, is_query: bool) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::{secrets_in, without_secrets};
+    use super::{secret_of, secrets_in, without_secrets};
+
+    #[test]
+    fn whitespace_is_part_of_a_binary_secret_only() {
+        assert_eq!(secret_of(b" sixteen bytes... \n\n"), b"sixteen bytes...");
+        assert_eq!(secret_of(b"\xff\xfea\0\r\0\n\0"), b"a");
+        assert_eq!(secret_of(b"\0binary bytes... \r\n"), b"\0binary bytes... ");
+    }
 
     #[test]
     fn only_lines_with_the_prefix_are_separate_secrets() {

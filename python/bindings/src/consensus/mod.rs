@@ -80,6 +80,11 @@ impl RaftNode {
         Ok(Self { node: Arc::new(Node::new(raft, transport)), owner: OnceLock::new() })
     }
 
+    /// Raises the errors of the start that do not depend on the port, the log or other nodes.
+    fn check(&self, py: Python<'_>) -> PyResult<()> {
+        self.node.check().map_err(|error| error.raised(py))
+    }
+
     /// Starts the node or a client on a separate thread, then completes the future.
     fn start(
         &self,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use unanimity::base::sync::lock;
-use unanimity::consensus::raft::transport::TransportOptions;
+use unanimity::consensus::raft::transport::{Client, Network, TransportOptions};
 use unanimity::consensus::raft::{Change, ClusterAccess, RaftError, RaftNode, RaftOptions, Role};
 
 use super::convert::NodeError;
@@ -34,6 +34,15 @@ pub(crate) struct Node {
 impl Node {
     pub(super) fn new(raft: RaftOptions, transport: TransportOptions) -> Self {
         Self { raft, transport, state: Mutex::new(State::New), lifecycle: Mutex::new(()) }
+    }
+
+    /// Rejects the options that the start would reject, without opening a port or the log.
+    pub(super) fn check(&self) -> Result<(), NodeError> {
+        if self.raft.node_id.is_empty() {
+            return Ok(Client::new(None, self.transport.security.clone()).map(drop)?);
+        }
+        self.raft.check()?;
+        Ok(Network::check(&self.transport)?)
     }
 
     /// Returns the running node, or an error if it has not been started or is closed.

@@ -24,10 +24,11 @@ pub(crate) fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<
         .map_err(|reason| errors::config(py, format!("the address of {what} {reason}")))
 }
 
-/// The schemas that a PostgreSQL address names, in order.
+/// The schemas that a PostgreSQL address names, in order. `what` names it in errors.
 #[pyfunction]
-pub(crate) fn postgres_schemas(py: Python<'_>, dsn: &str) -> PyResult<Vec<String>> {
-    let server = postgres::Server::parse(dsn, "the store");
+#[pyo3(signature = (dsn, what="the store"))]
+pub(crate) fn postgres_schemas(py: Python<'_>, dsn: &str, what: &str) -> PyResult<Vec<String>> {
+    let server = postgres::Server::parse(dsn, what);
     Ok(server.map_err(|error| errors::config(py, error.to_string()))?.schemas())
 }
 

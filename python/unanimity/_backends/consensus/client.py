@@ -14,6 +14,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from ... import _engine
 from ..._base.arguments import checked_text
+from ..._base.paths import absolute_path
 from ..._exceptions import ConfigError, ConsensusError
 from ..._runtime.bridge import call_engine
 from .raft import checked_secret, checked_tls
@@ -53,11 +54,11 @@ class RaftClient:
         if tls is not None and (secret is not None or secret_file is not None):
             raise ConfigError(
                 "tls and secret are mutually exclusive",
-                hint="pass only one of them; tls also encrypts the traffic",
+                hint="pass only one of them",
             )
         if secret is not None and secret_file is not None:
             raise ConfigError("secret and secret_file are mutually exclusive")
-        file = None if secret_file is None else os.fspath(secret_file)
+        file = None if secret_file is None else absolute_path(os.fspath(secret_file), "secret_file")
         security = (checked_tls(tls), checked_secret(secret), file, bool(insecure))
         self._native = _engine.RaftClient(cluster, security)
         self._timeout = timeout_seconds

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 from ... import _engine
 from ..._base.arguments import checked_count, checked_text
 from ..._base.module_names import keep_module_name
-from ..._base.paths import is_dir
+from ..._base.paths import absolute_path, is_dir
 from ..._base.timeouts import with_timeout
 from ..._base.times import utc_time
 from ..._config.node_directory import create_default, default_directory, is_memory
@@ -105,8 +105,8 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         tls: The paths of three PEM files, under the keys "certificate", "key" and "authority". The
             certificate's subject alternative names must include the node's id, or its host if the
             id is "host:port".
-        secret: A shared secret of at least 16 bytes, the same on every node. It does not encrypt
-            the traffic.
+        secret: A shared secret of at least 16 bytes, the same on every node. The nodes
+            encrypt their traffic with TLS, without certificates.
         secret_file: The path of a file that contains the secret.
         log_compaction_threshold: The number of log entries after which the node saves a snapshot of
             its state, so that it can delete old entries.
@@ -169,7 +169,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
         if len(names) > 1:
             raise ConfigError(
                 f"{' and '.join(names)} are mutually exclusive",
-                hint=("pass only one of them; tls also encrypts the traffic"),
+                hint="pass only one of them",
             )
         cluster = checked_text(cluster, "cluster")
         self._chosen_dir = None if is_memory(data_dir) else _path(data_dir, "data_dir")
@@ -446,8 +446,7 @@ def _path(value: object, name: str) -> str | None:
     path = os.fspath(value) if isinstance(value, os.PathLike) else value
     if not isinstance(path, str) or not path or "\0" in path:
         raise ConfigError(f"{name} must be a path, got {value!r}")
-    # Make the path absolute, because the working directory may change.
-    return os.path.abspath(path)  # noqa: PTH100
+    return absolute_path(path, name)
 
 
 def checked_tls(tls: object) -> tuple[str, str, str] | None:

@@ -22,6 +22,7 @@ from ..._base.forks import reset_in_child
 from ..._base.journal_address import is_postgres_journal
 from ..._base.log import logger
 from ..._coordination.internals import Internals
+from ..._engine import quoted
 from ..._exceptions import ConfigError
 from ..._runtime.native_threads import is_replaced
 from . import local_sockets
@@ -266,9 +267,9 @@ def tokens_of(config: CoordinationConfig, key: str = "control.token") -> Secrets
 def parse_listen(listen: str, name: str = "control.listen") -> tuple[str, int]:
     """Parse `host:port`, `[address]:port`, or a bare port, which implies loopback."""
     host, _, port = listen.strip().rpartition(":")
-    if not (port.isascii() and port.isdigit()):
+    if not (port.isascii() and port.isdigit() and int(port) < 65_536):
         raise ConfigError(
-            f"{name} is not a valid address: {listen!r}",
+            f"{name} is not a valid address: {quoted(listen)}",
             hint=("use host:port, or only a port to listen on localhost"),
         )
     return host.removeprefix("[").removesuffix("]") or _LOOPBACK, int(port)

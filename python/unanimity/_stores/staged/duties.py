@@ -19,8 +19,9 @@ from typing import Any, TypeVar
 from ..._base.journal_address import refuse_address
 from ..._base.log import logger
 from ..._base.module_names import keep_module_name
+from ..._base.paths import absolute_path
 from ..._engine import is_postgres_address, libpq_address
-from ..._exceptions import ConfigError, InvalidRequest
+from ..._exceptions import InvalidRequest
 from ..._runtime import bridge
 from ..._runtime.cleanup import run_to_completion
 from ..._runtime.native_threads import is_replaced
@@ -62,13 +63,7 @@ def staging_at(location: str | os.PathLike[str], name: str) -> Staging:
         if is_postgres_address(location):
             return PostgresStaging(libpq_address(location, "the staging area"), name)
         refuse_address(location, "staging")
-        if "://" in location:
-            scheme = location.partition("://")[0]
-            raise ConfigError(
-                f"staging does not support {scheme}:// addresses; use a path, or "
-                "postgresql://user:password@host:5432/database"
-            )
-    return FileStaging(location)
+    return FileStaging(absolute_path(os.fspath(location), "staging"))
 
 
 # One thread per process in which gevent has patched threading. Client libraries then use gevent's
