@@ -5,13 +5,12 @@ import time
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 
-import psycopg
 import pytest
 
 from operating.metric_readings import Reading
+from servers.commit_counts import counting_server, on_server
 from servers.journal_databases import journal_dsn
 from servers.pgbouncer_server import PgBouncer
-from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from unanimity import PrometheusMetrics, RaftConsensusService
 from user_code.five_types import World
@@ -19,32 +18,13 @@ from user_code.own_consensus import Agreement
 from waiting import until
 
 SERIES = 10
-HEARTBEATS = ("UPDATE bus_sessions", "UPDATE lock_sessions", "INSERT INTO journal_instances")
 numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
 def server():
-    with PostgresCluster(shared_preload_libraries="pg_stat_statements", autovacuum="off") as it:
-        it.query("postgres", "CREATE EXTENSION pg_stat_statements")
+    with counting_server() as it:
         yield it
-
-
-def on_server(server):
-    """Count the commits without heartbeats, the statements, and the calls of bus functions."""
-    with psycopg.connect(server.dsn(), autocommit=True) as admin:
-        rows = admin.execute("SELECT query, calls FROM pg_stat_statements").fetchall()
-        commits = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int"
-        counts = Counter(commits=admin.execute(commits).fetchone()[0])
-    words = ("bus_publish", "bus_turn", "UPDATE bus_sessions")
-    for query, calls in rows:
-        if query.startswith(HEARTBEATS):
-            counts["commits"] -= calls
-        # The settings for a query on a shared connection are sent together with it.
-        is_setting = query.startswith("SELECT set_config")
-        if not (is_setting or "pg_stat_statements" in query or "pg_current_snapshot" in query):
-            counts.update({"statements": calls, **{it: calls for it in words if it in query}})
-    return counts
 
 
 def waits_of(world):

@@ -2,16 +2,17 @@
 
 import asyncio
 import json
-from collections import Counter
+from collections import Counter, defaultdict
+from functools import partial
 from itertools import pairwise
-from statistics import quantiles
 from time import monotonic
 
 import psycopg
 import pytest
 
 from operating.cli_process import run as command
-from servers.journal_databases import journal_database
+from servers.commit_counts import LOCKS, MESSAGES, counting_server, on_server
+from servers.journal_databases import journal_database, journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, durable
 from unanimity._engine import COMPACT_TOPIC
@@ -54,9 +55,10 @@ async def repeat(service, workflow, runs):
         assert await (await service.start_workflow(workflow, "a")).result() == "a"
 
 
-def transactions(server, database):
-    """The number of write transactions so far, including those that only notify."""
-    return int(server.query(database, "SELECT txid_snapshot_xmax(txid_current_snapshot())")[0][0])
+@pytest.fixture(scope="module")
+def counted():
+    with counting_server() as server:
+        yield server
 
 
 def tail_of(server, database):
@@ -75,40 +77,67 @@ def tail_of(server, database):
 @pytest.mark.parametrize(
     ("workflow", "commits"), [(plain, 4), (queued, 6)], ids=["plain", "queued"]
 )
-async def test_commits_per_run_of_three_steps(postgres, database, workflow, commits):
-    async with service_on(postgres, database) as service:
+async def test_commits_per_run_of_three_steps(counted, workflow, commits):
+    # A record that need not be durable waits for the next commit, however late that comes.
+    config, dsn = {"performance": {"batch_timeout_ms": 60_000}}, journal_dsn(counted)
+    async with CoordinationService({}, journal=dsn, workflows=[workflow], config=config) as service:
         await repeat(service, workflow, 3)
-        before = transactions(postgres, database)
+        before = on_server(counted)
         await repeat(service, workflow, 15)
-        # The fraction is for heartbeats.
-        assert (transactions(postgres, database) - before) // 15 == commits
+        # The last records of a run may be written after its caller has continued.
+        assert round((on_server(counted) - before)["commits"] / 15) == commits
 
 
-@durable.workflow(key="user", join=True)
-async def chat(user: str) -> None:
-    while True:
-        await step(await durable.receive("says"))
+@pytest.mark.parametrize(
+    ("is_apart", "most", "fixed"), [(False, 12, 11), (True, 22, 13)], ids=["worker", "caller"]
+)
+async def test_write_transactions_per_message_to_a_joined_run(counted, is_apart, most, fixed):
+    """No records share a commit, and each message is finished before the next one is sent."""
+    database, has_joined, counts = journal_database(counted), defaultdict(asyncio.Event), []
 
+    @durable.step
+    async def reply(number: int) -> None:
+        # Otherwise the step's result races with the receipt of its message.
+        await has_joined[number].wait()
 
-@pytest.mark.parametrize(("is_apart", "most"), [(False, 12), (True, 22)], ids=["worker", "caller"])
-async def test_write_transactions_per_message_to_a_joined_run(postgres, database, is_apart, most):
-    dsn, counts = postgres.dsn(database), []
-    async with (
-        CoordinationService({}, journal=dsn, workflows=[chat]) as worker,
-        CoordinationService({}, journal=dsn, workflows=[]) as caller,
-    ):
-        service = caller if is_apart else worker
-        for number in range(25):
-            counts.append(transactions(postgres, database))
-            async with service.transaction() as tx:
-                tx.start_workflow(chat, "ann", id=f"m{number}")
-                tx.send(f"m{number}", "says", number)
-            if number:
-                await service.wait_for(f"m{number}", PATIENCE)
-    # Heartbeats and delays add to many messages on a busy machine, so take the lower quartile.
-    assert quantiles([after - before for before, after in pairwise(counts)])[0] <= most
+    @durable.workflow(key="user", join=True)
+    async def chat(user: str) -> None:
+        while True:
+            await reply(await durable.receive("says"))
+
+    def is_finished(number):
+        step = f'"completed":{{"call":{number},'
+        ticket = f'"member":[["m{number}",0],null]' if number else step
+        sql = "SELECT count(*) FROM workflow_records WHERE strpos(body, %s) > 0"
+        return all(admin.execute(sql, [it]).fetchone()[0] for it in (step, ticket))
+
+    # No timer writes a record that can wait for the next one.
+    config = {"performance": {"batch_size": 1, "batch_timeout_ms": 60_000}}
+    options = {"journal": counted.dsn(database), "config": config}
+    with psycopg.connect(counted.dsn(database), autocommit=True) as admin:
+        async with (
+            CoordinationService({}, workflows=[chat], **options) as worker,
+            CoordinationService({}, workflows=[], **options) as caller,
+        ):
+            service = caller if is_apart else worker
+            for number in range(25):
+                counts.append(on_server(counted))
+                async with service.transaction() as tx:
+                    tx.start_workflow(chat, "ann", id=f"m{number}")
+                    tx.send(f"m{number}", "says", number)
+                if number:
+                    await service.wait_for(f"m{number}", PATIENCE)
+                has_joined[number].set()
+                await until(partial(is_finished, number))
+    costs = [after - before for before, after in pairwise(counts[2:])]
+    assert min(it["commits"] - it[LOCKS] for it in costs) <= most, costs
+    # A message needs a separate commit if its receiver is busy, and notifications merge if the
+    # server is. The protocol alone decides the number of the other commits.
+    total = counts[-1] - counts[2]
+    others = total["commits"] - sum(total[it] for it in (LOCKS, *MESSAGES, "count(pg_notify"))
+    assert (round(others / len(costs)), round(total[LOCKS] / len(costs))) == (fixed, 2), total
     sql = "SELECT body FROM workflow_records WHERE kind = 'history' AND body ~ '\"settled\"'"
-    batches = [json.loads(body) for (body,) in postgres.query(database, sql)]
+    batches = [json.loads(body) for (body,) in counted.query(database, sql)]
     assert len(batches) == 24
     for batch in batches:
         is_last = batch["status"]["state"] != "queued"

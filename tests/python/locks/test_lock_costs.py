@@ -4,6 +4,7 @@ import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from functools import partial
+from statistics import median_low
 from types import SimpleNamespace
 
 import pytest
@@ -84,18 +85,14 @@ async def commit(service, keys, kind=CoordinationType.TWO_PHASE_COMMIT):
     return result
 
 
-async def cost_of(work, *counters):
-    """The mean counts of the cheapest of several series, which has no periodic work."""
-    series, length = [], 10
-    for _ in range(4):
+async def cost_of(work, *counters, times=40):
+    """The median counts of a call, which periodic work and a late release do not change."""
+    calls = []
+    for _ in range(times):
         before = [it.counts for it in counters]
-        for _ in range(length):
-            await work()
-        series.append([it.counts.since(then) for it, then in zip(counters, before, strict=True)])
-    return [
-        Counts(*(round(min(field) / length) for field in zip(*counts, strict=True)))
-        for counts in zip(*series, strict=True)
-    ]
+        await work()
+        calls.append([it.counts.since(then) for it, then in zip(counters, before, strict=True)])
+    return [Counts(*map(median_low, zip(*it, strict=True))) for it in zip(*calls, strict=True)]
 
 
 @pytest.mark.parametrize("manager", MANAGERS)
@@ -107,7 +104,6 @@ async def test_free_keys_are_locked_and_released_together(manager, deployment):
         await it.locks.release_all("ann")
 
     async with deployment(manager) as it:
-        # A saga waits for the disk at each step, and a slow series includes the periodic audit.
         for kind, its_keys in ((CoordinationType.TWO_PHASE_COMMIT, keys), (SAGA, keys[:2])):
             [cost] = await cost_of(partial(commit, it.service, its_keys, kind), it.server)
             assert cost.statements <= LOCK_REQUESTS[manager], kind
@@ -136,10 +132,8 @@ async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
             waiting = empty.run(asyncio.ensure_future, commit(it.service, ["hot"]))
             await until(is_waiting)
         await waiting
-        before = it.server.counts
-        for _ in range(10):
-            await commit(it.service, ["a", "b", "c"])
-        return it.server.counts.since(before).statements
+        [cost] = await cost_of(lambda: commit(it.service, ["a", "b", "c"]), it.server, times=10)
+        return cost.statements
 
     async def is_waiting():
         return len(await it.locks.check_lock_status("facts/hot")) == 2
@@ -148,7 +142,7 @@ async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
     async with deployment(manager) as it:
         await commit(it.service, ["a", "b", "c"])
         counts = [await after_a_conflict() for _ in range(3)]
-    assert round(min(counts) / 10) <= LOCK_REQUESTS[manager]
+    assert median_low(counts) <= LOCK_REQUESTS[manager]
 
 
 async def test_a_busy_intent_lock_needs_no_second_write_for_its_token(deployment):
