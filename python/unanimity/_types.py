@@ -335,8 +335,7 @@ class CoordinationResult(Viewed):
                 code=self.code,
                 coordination_id=self.coordination_id,
                 retryable=retryable,
-                # An earlier request with this id may have run.
-                hint=_SAME_ID if self.code == "request.journal_unavailable" else None,
+                hint=_HINTS.get(self.code or ""),
             )
         error = _ERRORS[outcome]
         message = self.error_message or f"{self.coordination_id} is {self.final_state.value}"
@@ -411,6 +410,11 @@ _INVALID_OPERATION = re.compile(
     r"|; (give|pass|use a|use None|set '\w+') "
 )
 _SAME_ID = "to try again, repeat the request with the same id"
+_HINTS = {
+    # An earlier request with this id may have run.
+    "request.journal_unavailable": _SAME_ID,
+    "request.store_recreated": "the work has committed, so do not simply use a new id",
+}
 _ANOTHER_ID = "to try again, use a new id or service.retry()"
 _STAYS_ABORTED = "this id stays aborted; use a new id or service.retry()"
 _ERRORS = {

@@ -152,7 +152,8 @@ class HttpStore(IStorageStore):
 
         Raises `StoreError` if the remote store does not respond.
         """
-        return await self._call("compensate", step_body(request), request.timeout_seconds)
+        body = {**step_body(request), "operation": request._operation_to_undo()}
+        return await self._call("compensate", body, request.timeout_seconds)
 
     async def close(self) -> None:
         """Close this client's connections, without aborting any prepared transactions."""

@@ -24,7 +24,7 @@ from ._base.secrets import store_addresses
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
 from ._runtime.cleanup import run_to_completion
-from ._runtime.overrides import warn_of_patch
+from ._runtime.overrides import reject_patch
 from ._stores import (
     AbortResult,
     CommitResult,
@@ -197,14 +197,14 @@ class NativeStore(IStorageStore):
     if not TYPE_CHECKING:
 
         def __setattr__(self, name: str, value: Any) -> None:
-            """Warn if a method is replaced that a running service does not call in Python."""
+            """Raise if a method is replaced that a running service does not call in Python."""
             if (
                 name.endswith(("_transaction", "_operation"))
                 and name not in vars(self)
                 and getattr(type(self), name, 0) is getattr(NativeStore, name, None)
                 and any(it is self for user in live_services() for it in user.stores.values())
             ):
-                warn_of_patch(self, name)
+                reject_patch(self, name)
             super().__setattr__(name, value)
 
         def __getattr__(self, name: str) -> Any:
@@ -278,7 +278,8 @@ class NativeStore(IStorageStore):
         await call_engine(self._native.lower_tokens, resource, token, keys)
 
     async def _step(self, request: OperationRequest, *, undo: bool) -> OperationResult:
-        operation = {**request.operation, "operation_id": request.operation_id}
+        given = request._operation_to_undo() if undo else request.operation
+        operation = {**given, "operation_id": request.operation_id}
         answer: tuple[str, Any, str | None, bool] = await call_engine(
             self._native.execute,
             request.transaction_id,
@@ -757,6 +758,7 @@ class RedisStore(NativeStore):
         """Create the store. It connects on first use."""
         if not isinstance(prefix, str):
             raise ConfigError(f"prefix must be a str, got {prefix!r}")
+        self._prefix = prefix
         native = self._create_native(
             name,
             url=checked_text(url, "url"),
@@ -789,6 +791,12 @@ class RedisStore(NativeStore):
         If the store's data changes while you iterate, a key can appear more than once.
         """
         return _key_pages(self._native, prefix)
+
+    async def _place_of_data(self) -> str:
+        return self._prefix
+
+    async def _may_lose_data(self) -> bool:
+        return not (await self.durability()).is_durable
 
     async def durability(self) -> RedisDurability:
         """Report whether a crash of the Redis server can lose writes that it has acknowledged.

@@ -41,9 +41,8 @@ pub(crate) fn start(core: &Arc<Core>) {
         let interval = core.ports.options.retention_interval;
         core.ports.runtime.spawn_boxed(token_floors::run(Arc::downgrade(core), interval));
     }
-    // A service that removes nothing still tells the others so.
     let options = &core.ports.options;
-    if options.retention.is_some() || options.service.is_some() || core.ports.consensus.is_some() {
+    if options.retention.is_some() || core.ports.consensus.is_some() {
         core.ports.runtime.spawn_boxed(super::retention::run(Arc::downgrade(core)));
     }
 }

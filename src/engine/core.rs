@@ -23,7 +23,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::base::waits::Waits;
 use crate::journal::{Answer, AnswerSink, Append, JournalError};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::lock::{Grant, LockError, RequesterId};
 use crate::model::operation::Operation;
 use crate::model::request::CoordinationRequest;
@@ -34,6 +34,7 @@ use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
 use crate::protocol::lock_block::Origin;
 use crate::protocol::lock_plan::PlannedLock;
+use crate::protocol::store_identity::FirstUse;
 use crate::protocol::workflow::RunInput;
 
 use super::choreography::Subscriptions;
@@ -175,6 +176,8 @@ pub(crate) struct Core {
     /// The stores that an operator has paused.
     pub(crate) pauses: Pauses,
     pub(crate) late_stores: LateStores,
+    /// When the journal first used each store that has an identity.
+    pub(crate) first_uses: std::sync::OnceLock<std::collections::BTreeMap<StoreName, FirstUse>>,
     pub(crate) services: Services,
     pub(crate) rewind: Rewind,
     /// The subscriptions for choreographed sagas.
@@ -213,6 +216,7 @@ impl Core {
             read_marks: ReadMarks::default(),
             pauses: Pauses::default(),
             late_stores,
+            first_uses: std::sync::OnceLock::new(),
             services: Services::default(),
             rewind: Rewind::default(),
             subscriptions: Subscriptions::default(),

@@ -25,6 +25,7 @@ mod clock;
 mod core;
 mod drive;
 mod error;
+pub mod known;
 pub mod locks;
 mod monitoring;
 pub mod operator;
@@ -222,9 +223,9 @@ impl Coordinator {
                 if let Some(store) = &store {
                     request.set_last_resource(store);
                 }
-                let request = Arc::new(request);
-                let waiter = self.core.reporting(&request, waiter);
-                self.core.submit(request, (attachment, enlisted), waiter, is_nested);
+                if let Some((request, waiter)) = self.core.admit_fields(request, waiter) {
+                    self.core.submit(request, (attachment, enlisted), waiter, is_nested);
+                }
             }
             Err(error) => {
                 let outcome = Outcome::refused("request.invalid", error.to_string(), count);

@@ -3,12 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::model::time::Timestamp;
+use crate::protocol::fields::stores::FieldsByStore;
 use crate::protocol::retry::Backoff;
 use crate::protocol::service_record::ServiceRecord;
 use crate::protocol::workflow::Settings;
 
 /// The options of an engine.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct Options {
     /// The limits and delays of workflow runs. A clock offset counts as skipped time.
     pub runs: Settings,
@@ -49,8 +52,16 @@ pub struct Options {
     pub marker_period: Duration,
     /// How often expired coordinations are removed.
     pub retention_interval: Duration,
-    /// Whether other services learn of a long retention. A command's is not the application's.
-    pub announces_retention: bool,
+    /// Whether `retention` was configured. If not, the journal's age takes its place.
+    pub is_retention_configured: bool,
+    /// Whether a command runs this service. Its settings and stores are not the application's.
+    pub is_command: bool,
+    /// Whether the journal's coordinations have a consensus service that this command lacks.
+    pub lacks_consensus: bool,
+    /// Since when the fields of requests are checked. Runs that started earlier are exempt.
+    pub checks_fields_since: Option<Timestamp>,
+    /// The fields that the stores read.
+    pub store_fields: FieldsByStore,
     /// The size in bytes of the largest value that a two-phase commit's record stores in full
     /// (`journal_values_max_bytes`), or `None` for no limit.
     pub journal_values_max: Option<usize>,
@@ -84,7 +95,11 @@ impl Default for Options {
             retention: Some(crate::protocol::retention_schedule::DEFAULT_AGE),
             marker_period: Duration::from_secs(2 * 86_400),
             retention_interval: Duration::from_secs(3_600),
-            announces_retention: true,
+            is_retention_configured: false,
+            is_command: false,
+            lacks_consensus: false,
+            checks_fields_since: None,
+            store_fields: FieldsByStore::new(),
             journal_values_max: None,
             recovery_wait: Duration::from_secs(10),
             starts_without_stores: false,

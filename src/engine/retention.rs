@@ -43,14 +43,14 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
-use crate::protocol::retention_schedule::{LONGER_KEY, Schedule, forbids_notes};
+use crate::protocol::retention_schedule::Schedule;
 use crate::protocol::rewind::{NoteChange, Notes};
 
 use self::decisions::Decisions;
 use super::clock::Clock;
 use super::core::{Core, Message};
 use super::error::{EngineError, EngineReply};
-use super::{Coordinator, NamedStore};
+use super::{Coordinator, NamedStore, known};
 
 const BATCH: usize = 64;
 const PAGE: usize = 200;
@@ -166,7 +166,7 @@ pub(crate) async fn run(core: Weak<Core>) {
     let Some(live) = core.upgrade() else { return };
     let (age, interval) = (live.ports.options.retention, live.ports.options.retention_interval);
     let has_consensus = live.ports.consensus.is_some();
-    let announces = live.ports.options.announces_retention;
+    let is_configured = live.ports.options.is_retention_configured;
     let stores = live.ports.stores.iter().map(|(name, ..)| name);
     let mut schedule = Schedule::new(env!("CARGO_PKG_VERSION"), stores, age, interval);
     drop(live);
@@ -174,22 +174,20 @@ pub(crate) async fn run(core: Weak<Core>) {
         tokio::time::sleep(schedule.pause()).await;
         let Some(history) = Core::running(&core).map(|it| History::of(&it)) else { return };
         let note = history.note(schedule.key()).await;
-        let (now, mut known) =
-            (Clock::start().now(), note.as_ref().ok().and_then(Option::as_deref));
-        if announces && let Some(text) = schedule.announce(now) {
-            history.set_note(LONGER_KEY, text).await;
-        }
-        if schedule.must_ask(now, known) {
-            let longer = history.note(LONGER_KEY).await;
-            known = known.filter(|_| longer.is_ok_and(|it| !forbids_notes(now, it.as_deref())));
-        }
-        let (text, is_due) = schedule.advance(now, known);
+        let known = note.as_ref().ok().and_then(Option::as_deref);
+        let (text, is_due) = schedule.advance(Clock::start().now(), known);
         if note.is_ok() {
             history.set_note(schedule.key(), text).await;
         }
         if !is_due {
             continue;
         }
+        let age = match age {
+            Some(_) if !is_configured => {
+                answer_of(|reply| known::retention(&history.journal, reply)).await.ok().flatten()
+            }
+            configured => configured,
+        };
         if let Some(age) = age {
             history.remove_old(age, interval).await;
         }

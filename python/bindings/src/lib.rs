@@ -160,6 +160,7 @@ mod _engine {
         module.add("RUN_KEY", notes::RUN_KEY)?;
         module.add("LABELS_KEY", notes::LABELS_KEY)?;
         module.add("HISTORY_KEY", notes::HISTORY_KEY)?;
+        module.add("REFERENCES_KEY", notes::REFERENCES_KEY)?;
         module.add("RESULT_KEY", notes::RESULT_KEY)?;
         module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;
         module.add("ORIGIN_KEY", lock_block::ORIGIN_KEY)?;

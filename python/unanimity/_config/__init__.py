@@ -324,6 +324,9 @@ def settings_of(config: CoordinationConfig, *, only_given: bool) -> dict[str, An
         for setting in config.settings()
         if setting.key.startswith(_ENGINE) and (setting.where != "default" or not only_given)
     }
+    if config.setting("retention.finished_days").where == "default":
+        # The journal then has the age.
+        settings.pop("finished_days", None)
     pool = (it for it in config.settings() if it.key.startswith("database.connection_pool."))
     if all(setting.where == "default" for setting in pool):
         # Hosted servers have few connections, so only a configured pool keeps spare ones.

@@ -561,7 +561,9 @@ TABLE = (
     Key(
         "retention.finished_days",
         Kind("number", 1e-6, 365_000, takes_null=True),
-        "The number of days for which finished coordinations are kept. `null` keeps them forever.",
+        "The number of days for which finished coordinations are kept. `null` keeps them forever. "
+        "The journal records the value that a service last set explicitly. A service or a command "
+        "that sets none uses that value, but at least 30 days.",
         30,
     ),
     Key(
@@ -577,8 +579,7 @@ TABLE = (
         _SECONDS,
         "How often finished coordinations that are past their retention period are deleted. The "
         "time adds up across restarts of the services, and starts again after a restore or an "
-        "upgrade. Services with the default `finished_days` do not add up their time if one with a "
-        "longer retention has run in the last 30 days.",
+        "upgrade.",
         3_600,
     ),
 )

@@ -6,6 +6,7 @@ the argument and says which values are valid.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import fields
 from functools import partial
@@ -22,7 +23,7 @@ from .._base.contexts import contextmanager
 from .._base.log import logger
 from .._exceptions import ConfigError
 from .._runtime.blocking import async_of
-from .._runtime.overrides import warn_of_patch
+from .._runtime.overrides import reject_patch
 from .._stores import IStorageStore, PythonStore
 from .._types import CoordinationRequest, CoordinationType
 
@@ -82,10 +83,10 @@ def _is_unchanged(given: object, base: type, methods: Iterable[str]) -> bool:
     return all(getattr(own, name, None) is getattr(base, name) for name in methods)
 
 
-def _warn_of_patches(given: object, methods: Iterable[str]) -> None:
-    """Warn of the methods that were replaced on an object whose native one the engine uses."""
+def _reject_patches(given: object, methods: Iterable[str]) -> None:
+    """Reject the methods that were replaced on an object whose native one the engine uses."""
     for name in vars(given).keys() & methods:
-        warn_of_patch(given, name)
+        reject_patch(given, name)
 
 
 def store_for_engine(
@@ -94,13 +95,21 @@ def store_for_engine(
     group: AttemptGroup | None = None,
     abort: Callable[[str, str], None] | None = None,
     positions: PositionChecks | None = None,
+    place: str | None = None,
 ) -> object:
     """Return the native object of a built-in store, or an adapter for any other object."""
     if is_native_store(store):
         if group is not None:
-            _warn_of_patches(store, _STORE_METHODS)
+            _reject_patches(store, _STORE_METHODS)
         return store._native  # type: ignore[attr-defined]
-    return PythonStore.adapt(name, store, group, abort, positions)
+    return PythonStore.adapt(name, store, group, abort, positions, place)
+
+
+async def places_of(stores: Mapping[str, Any]) -> dict[str, str]:
+    """Ask the built-in stores that are written in Python where they keep their data."""
+    asked = {name: it for name, it in stores.items() if hasattr(type(it), "_place_of_data")}
+    found = await asyncio.gather(*(it._place_of_data() for it in asked.values())) if asked else []
+    return {name: place for name, place in zip(asked, found, strict=True) if place is not None}
 
 
 def is_native_store(store: object) -> bool:
@@ -127,7 +136,7 @@ def lock_manager_for_engine(manager: object) -> object:
     _check_methods(manager, "lock manager", _LOCK_METHODS)
     base = NativeLockManager
     if isinstance(manager, base) and _is_unchanged(manager, base, _LOCK_METHODS):
-        _warn_of_patches(manager, _LOCK_METHODS)
+        _reject_patches(manager, _LOCK_METHODS)
         return manager.for_service()
     methods = {name: getattr(manager, name) for name in _LOCK_METHODS}
     if iscoroutinefunction(methods["acquire_lock"]):
@@ -164,7 +173,7 @@ def consensus_for_engine(service: object) -> object | None:
     _check_methods(service, "consensus service", _CONSENSUS_METHODS)
     if (node := native_node(service)) is None:
         return service
-    _warn_of_patches(service, _CONSENSUS_METHODS)
+    _reject_patches(service, _CONSENSUS_METHODS)
     return node
 
 

@@ -106,9 +106,9 @@ class Internals:
         """Let the service start while stores are unavailable. They are attached later."""
         self._service._settings["starts_without_stores"] = True
 
-    def disable_retention(self) -> None:
-        """Keep all finished coordinations, without telling the other services to do the same."""
-        self._service._settings.update(finished_days=None, announces_retention=False)
+    def run_as_command(self) -> None:
+        """Remove nothing automatically, and leave the journal's notes to the application."""
+        self._service._settings.update(finished_days=None, is_command=True)
 
     # ---- state and parts ----
 
@@ -202,11 +202,13 @@ class Internals:
         """Add a request to those that `rejections` reports."""
         self._service._refusals.note(result)
 
-    async def note_repeat(self, id: str) -> None:
-        """Warn if an earlier result, which a caller is about to get, may not be what it expects."""
-        from .outcome_lookup import warn_of_repeat
+    async def check_repeat(self, id: str, *, has_committed: bool) -> None:
+        """Raise if a caller is about to get the success of a request that a store lacks."""
+        from .outcome_lookup import check_repeat
 
-        await warn_of_repeat(self._service, id)
+        if (refusal := await check_repeat(self._service, id, has_committed)) is not None:
+            self.note_rejection(refusal)
+            refusal.raise_for_state()
 
     def describe(self, id: str) -> Awaitable[CoordinationRecord | None]:
         """Read a coordination's record, without what only its display needs."""

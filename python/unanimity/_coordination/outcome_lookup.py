@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .._base.journal_address import shown_journal
 from .._base.log import warn_user
+from .._base.workflow_names import RUN_KEY
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.attempt import CURRENT
-from .._types import CoordinationResult, Outcome
+from .._types import CoordinationResult, Outcome, TransactionState
 from .._values.tracebacks import RemoteTraceback
 from .transactions.retry_attempts import attempt_id, is_later_attempt
 
@@ -51,44 +52,73 @@ async def note_free_id(service: ServiceCore, result: CoordinationResult) -> None
             vars(result)["_is_id_free"] = known is None or known.outcome is not Outcome.ABORTED
 
 
-async def warn_of_repeat(service: ServiceCore, coordination_id: str) -> None:
-    """Warn once if an earlier result is from an unnamed journal, or from stores that are gone."""
-    coordinator, reported = service._coordinator, service._reported_repeats
+async def check_repeat(
+    service: ServiceCore, coordination_id: str, has_committed: bool
+) -> CoordinationResult | None:
+    """Return the rejection of a repeated request whose commit one of its stores lacks."""
+    coordinator, location = service._coordinator, service._journal_location()
     # Steps and the package's own requests repeat their ids after a crash by design.
     if coordinator is None or CURRENT.get() is not None or coordination_id.startswith("unanimity."):
-        return
-    location, is_unnamed = service._journal_location(), not service._is_journal_given
+        return None
+    is_unnamed = not service._is_journal_given
     if service._is_journal_in_cluster:
         is_unnamed = service.consensus._chosen_dir is None  # type: ignore[union-attr]
-    if location is None:
-        return
-    with suppress(UnanimityError):
-        created = {name: at for name, at in coordinator.store_identities() if name not in reported}
-        if not created and (not is_unnamed or "" in reported):
-            return
+    warns = is_unnamed and not service._has_reported_repeat
+    checks = has_committed and any(map(_has_identity, service.stores.values()))
+    if location is None or not (warns or checks):
+        return None
+    try:
         row = await service._call_coordinator(Coordinator.describe, coordination_id)
-        if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
-            return
-        journal = (
-            shown_journal(location) if service._is_journal_given else Path(location).absolute()
-        )
-        what = (
-            f"'{coordination_id}' got the result of an earlier request from the journal {journal}"
-        )
-        new = [it for it in row["participating_stores"] if created.get(it, 0) > row["created_at"]]
-        if new := [it for it in new if it not in reported]:
-            reported.update(new, [""])
-            warn_user(
-                f"{what}, but the store '{new[0]}' has been recreated since, and lacks its "
-                "changes; to start over, delete the journal's files too, or use a new id"
+    except UnanimityError as error:
+        message = f"the earlier request with this id could not be read: {error}"
+        code = "request.journal_unavailable"
+        return _rejection(coordination_id, code, message, []) if checks else None
+    if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
+        return None
+    journal = shown_journal(location) if service._is_journal_given else Path(location).absolute()
+    for name in coordinator.stores_newer_than(row["created_at"]) if checks else ():
+        if _has_changed(row, name) and not await _may_lose_data(service.stores[name]):
+            message = (
+                f"'{coordination_id}' has committed, according to the journal {journal}, but the "
+                f"store '{name}' has been recreated or replaced since, and lacks its changes. Do "
+                "not simply use a new id: that would repeat the work in the other stores. Correct "
+                "the store's path or address, or restore it; to start over, delete the journal too"
             )
-        elif is_unnamed and "" not in reported:
-            reported.add("")
-            warn_user(
-                f"{what}, which an earlier service wrote, so no store was called; in tests, pass "
-                'journal="memory:". If you rely on this, pass the journal\'s path as journal=, or '
-                "a cluster node's as data_dir="
-            )
+            stores = row["participating_stores"]
+            return _rejection(coordination_id, "request.store_recreated", message, stores)
+    if warns:
+        service._has_reported_repeat = True
+        warn_user(
+            f"'{coordination_id}' got the result of an earlier request from the journal {journal}, "
+            "which an earlier service wrote, so no store was called; in tests, pass "
+            'journal="memory:". If you rely on this, pass the journal\'s path as journal=, or a '
+            "cluster node's as data_dir="
+        )
+    return None
+
+
+def _rejection(id: str, code: str, message: str, stores: list[str]) -> CoordinationResult:
+    return CoordinationResult(id, False, TransactionState.FAILED, message, 0, stores, 0, 0, code)
+
+
+def _has_identity(store: object) -> bool:
+    is_built_in = hasattr(store, "_native") or hasattr(type(store), "_place_of_data")
+    return is_built_in and getattr(store, "is_volatile", False) is not True
+
+
+def _has_changed(row: dict[str, Any], store: str) -> bool:
+    """Whether a coordination has written to a store. The journal itself has the events."""
+    if row["coordination_type"] == "event_sourcing" or RUN_KEY in row["metadata"]:
+        return False
+    own = (it for it in row["operations"] if it.get("store") == store)
+    return row["metadata"].get("unanimity.last_resource") == store or any(
+        it.get("access") != "read" and it.get("type") != "check" for it in own
+    )
+
+
+async def _may_lose_data(store: Any) -> bool:
+    ask = getattr(store, "_may_lose_data", None)
+    return not _has_identity(store) or (ask is not None and await ask())
 
 
 async def end_for_caller(service: ServiceCore, coordination_id: str) -> CoordinationResult:

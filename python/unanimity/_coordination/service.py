@@ -53,7 +53,7 @@ from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
-from .._stores.field_check import FieldCheck
+from .._stores.fields import fields_by_store
 from .._stores.leases import take_leases
 from .._stores.projection_check import PositionChecks
 from .._stores.vectors import vector_stores
@@ -72,6 +72,7 @@ from .adapters import (
     converted_request,
     lock_manager_for_engine,
     native_node,
+    places_of,
     start_nodes,
     store_for_engine,
     warn_of_local_journal,
@@ -95,10 +96,10 @@ from .older.blocks import Block, Blocks
 from .older.closed_stores import export, refusal_of
 from .outcome_lookup import (
     add_recorded_cause,
+    check_repeat,
     end_for_caller,
     note_free_id,
     status_for_caller,
-    warn_of_repeat,
 )
 from .projection_waits import APPENDS, ProjectionWaits
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
@@ -186,7 +187,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Validate the arguments. Nothing is opened until first use."""
         LoopBound.__init__(self)
         self.stores = checked_stores(stores)
-        self._field_check = FieldCheck(self.stores)
         self._vector_stores = vector_stores(self.stores)
         # These may be None. `Any` spares a program that has passed them the check.
         self.consensus: IConsensusService | Any = async_of(consensus_service)
@@ -241,7 +241,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._unfinished_blocks: list[Block] = []
-        self._reported_repeats: set[str] = set()
+        self._has_reported_repeat = False
         self._draft_layers: dict[str, Any] = {}
         take_leases(self)
 
@@ -377,7 +377,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 self.consensus, self.lock_manager, is_journal_given=self._is_journal_given
             )
             await self._choose_locks()
-            self._begin_start()
+            self._begin_start(await places_of(self.stores))
         self._check_affinity()
         started, coordinator = self._started, self._coordinator
         assert started is not None and coordinator is not None
@@ -409,7 +409,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         # A workflow runs a separate event loop in the same thread.
         return self._coordinator if is_here and asyncio.get_running_loop() is self._loop else None
 
-    def _begin_start(self) -> None:
+    def _begin_start(self, places: Mapping[str, str]) -> None:
         # Another caller may have started or closed the service while consensus was starting.
         if self._closed:
             raise ServiceClosed("the service is closed; create a new CoordinationService")
@@ -430,7 +430,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
         positions = PositionChecks(last_position)
         native = {
-            name: store_for_engine(name, it, group, abort, positions)
+            name: store_for_engine(name, it, group, abort, positions, places.get(name))
             for name, it in self.stores.items()
         }
         if self._workflows is not None:
@@ -467,6 +467,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             stores=native,
             config={
                 **self._settings,
+                "store_fields": fields_by_store(self.stores),
                 **(self._workflows.settings if self._workflows else {}),
             },
             consensus=consensus,
@@ -497,10 +498,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._coordinator.start(started, self._opened)
         if self._watch is not None:
             self._watch.start()
-
-    def _check_given_stores(self) -> None:
-        """Warn if the program has changed the dict of stores that it passed."""
-        raise NotImplementedError
 
     def _check_bound_stores(self, request: CoordinationRequest) -> None:
         """Raise if a request needs a store that the program has replaced since the start."""
@@ -609,8 +606,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """
         if not isinstance(request, CoordinationRequest):
             request = converted_request(request)  # type: ignore[unreachable]
-        self._field_check.check(request)
-        self._check_given_stores()
         return await self._coordinate(request, None)
 
     async def _coordinate(
@@ -633,7 +628,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             elif result.final_state is TransactionState.COMMITTING:
                 return await self._projection_waits.await_others(self, request, result)
             if result._is_repeated:
-                await warn_of_repeat(self, result.coordination_id)
+                refusal = await check_repeat(self, result.coordination_id, result.success)
+                if refusal is not None:
+                    self._refusals.note(refusal)
+                    return refusal
             return result
 
     async def _note_failure(self, result: CoordinationResult) -> None:

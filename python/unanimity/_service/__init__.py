@@ -19,7 +19,6 @@ from weakref import ref
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
 from .._base.arguments import checked_text
-from .._base.log import warn_user
 from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
@@ -28,13 +27,13 @@ from .._coordination.internals import Internals
 from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
 from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.transactions.block import Transaction
+from .._exceptions import InvalidUse
 from .._governance.service import AuditedService
 from .._operate.console.site import ConsoleSite
 from .._operate.control.endpoint import Endpoint, endpoint_of, open_when_started
 from .._runtime.blocking import ServiceLoop, async_of
-from .._runtime.overrides import warn_of_unused
+from .._runtime.overrides import IMPLEMENTED, check_unused, reject_unused
 from .._stores import IStorageStore
-from .._stores.field_check import FieldCheck
 from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationRequest,
@@ -48,6 +47,7 @@ from .subclasses import (
     check_class,
     check_constructed,
     construct,
+    is_for_service,
     mirror,
     publish,
     take_arguments,
@@ -214,7 +214,7 @@ class CoordinationService(AuditedService, ICoordinationService):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        warn_of_unused(cls, CoordinationService, _HOOKS)
+        check_unused(cls, CoordinationService, _HOOKS)
         check_class(cls)
 
     def __init__(
@@ -244,6 +244,10 @@ class CoordinationService(AuditedService, ICoordinationService):
         for name, value in take_arguments(self).items():
             if arguments[name] is None:
                 arguments[name] = value
+        for name in _HOOKS.keys() & IMPLEMENTED:
+            # It may have been assigned to the class after its definition.
+            if hasattr(type(self), name):
+                reject_unused(type(self), CoordinationService, name, _HOOKS[name])
         workflows = arguments.pop("workflows")
         own = dict(vars(self))
         super().__init__(stores, journal=journal, node_id=node_id, **arguments)
@@ -273,18 +277,21 @@ class CoordinationService(AuditedService, ICoordinationService):
                     "active_coordinations is a read-only view; in a constructor, call "
                     "super().__init__() instead of setting the service's attributes"
                 )
+            if name in IMPLEMENTED and name in _HOOKS:
+                reject_unused(type(self), CoordinationService, name, _HOOKS[name])
             check_assignment(self, name, value)
-            is_used = mirror(self, name, value)
             if (
-                is_used
-                and name in _READ_AT_START
+                name in _READ_AT_START
                 and value is not known
+                and is_for_service(name, value)
                 and self._has_bound_its_parts()
             ):
-                warn_user(
-                    f"service.{name} was replaced after the service had started, and the engine "
-                    "keeps using the previous one; set it before the first call"
+                raise InvalidUse(
+                    f"service.{name} cannot be replaced after the service has started, because "
+                    "the engine would keep using the previous one",
+                    hint="set it before the first call, or create another service",
                 )
+            mirror(self, name, value)
             super().__setattr__(name, value)
 
     def _has_bound_its_parts(self) -> bool:
@@ -296,24 +303,17 @@ class CoordinationService(AuditedService, ICoordinationService):
             bound = self._bound_stores
             vars(self)["_replaced_stores"] = {it: bound[it] for it in changed_names(bound, stores)}
         else:
-            vars(self).update(_vector_stores=vector_stores(stores), _field_check=FieldCheck(stores))
+            vars(self)["_vector_stores"] = vector_stores(stores)
 
     def _check_bound_stores(self, request: CoordinationRequest) -> None:
         if self._replaced_stores:
             reject_replaced(self._replaced_stores, request)
-
-    def _check_given_stores(self) -> None:
         if self._given_stores is not None:
             given, copy = self._given_stores
             if not all(map(is_, map(given.get, copy), copy.values())):
-                self._given_stores = None
                 names = [it for it in changed_names(copy, given) if it in given]
-                for name in [it for it in names if async_of(given[it]) is not self.stores.get(it)]:
-                    warn_user(
-                        f"the store '{name}' was replaced in the dict that was passed to the "
-                        "service, which has made a copy and keeps calling the previous store; "
-                        "change service.stores before the first call"
-                    )
+                names = [it for it in names if async_of(given[it]) is not self.stores.get(it)]
+                reject_replaced({it: copy[it] for it in names}, request, is_in_given=True)
 
     @classmethod
     def from_config(

@@ -64,14 +64,23 @@ def changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[s
     return [name for name, store in before.items() if after.get(name, _ABSENT) is not store]
 
 
-def reject_replaced(replaced: Mapping[str, Any], request: CoordinationRequest) -> None:
-    """Raise `InvalidUse` if a request would reach a store that is no longer in the table."""
+def reject_replaced(
+    replaced: Mapping[str, Any], request: CoordinationRequest, *, is_in_given: bool = False
+) -> None:
+    """Raise `InvalidUse` if a request would reach a store that the program has replaced."""
     names = request.participating_stores
     for name, store in replaced.items():
         is_projection = request.coordination_type in APPENDS and hasattr(store, "apply_event")
-        if is_projection or (isinstance(names, Collection) and name in names):
+        if not (is_projection or (isinstance(names, Collection) and name in names)):
+            continue
+        if is_in_given:
             raise InvalidUse(
-                f"the store '{name}' was replaced or removed in service.stores after the service "
-                "had started, and the service would keep calling the previous one",
-                hint="put it back and reconnect inside the store, or create another service",
+                f"the store '{name}' was replaced in the dict that was passed to the service, "
+                "which has made a copy and would keep calling the previous store",
+                hint="change service.stores before the first call, or pass a copy of the dict",
             )
+        raise InvalidUse(
+            f"the store '{name}' was replaced or removed in service.stores after the service "
+            "had started, and the service would keep calling the previous one",
+            hint="put it back and reconnect inside the store, or create another service",
+        )

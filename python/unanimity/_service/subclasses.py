@@ -55,13 +55,15 @@ def publish(service: Any) -> None:
             vars(service)[name] = getattr(service, _name_in_package(name))
 
 
-def mirror(service: Any, name: str, value: object) -> bool:
-    """Pass a mirrored attribute on to the service. Returns False for a subclass's own data."""
-    if name in _MIRRORED:
-        if not _MIRRORED[name](value):
-            return False
+def is_for_service(name: str, value: object) -> bool:
+    """Whether the service would use this value. Otherwise it is a subclass's own data."""
+    return name not in _MIRRORED or _MIRRORED[name](value)
+
+
+def mirror(service: Any, name: str, value: object) -> None:
+    """Pass a mirrored attribute on to the service."""
+    if name in _MIRRORED and is_for_service(name, value):
         vars(service)[_name_in_package(name)] = value
-    return True
 
 
 def _collision(kind: type, name: str) -> str:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
+from .answers import is_plain_success
 
 if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup
@@ -211,6 +212,9 @@ class OperationRequest:
     timeout_seconds: float
     metadata: dict[str, str] = field(default_factory=dict)
 
+    # The engine clears this for a compensation or an eventual operation, whose result nobody reads.
+    _needs_result = True
+
     def __post_init__(self) -> None:
         given: object = self.context
         if isinstance(given, EarlierResults):
@@ -226,6 +230,11 @@ class OperationRequest:
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
             self.context = self.__dict__.pop("_earlier").as_dict()
             return self.context
+
+    def _operation_to_undo(self) -> dict[str, Any]:
+        """The operation, for a store that knows the step's result even if its response was lost."""
+        given: dict[str, Any] | None = vars(self).get("_with_references")
+        return self.operation if given is None or self.operation_id in self.context else given
 
     def __getstate__(self) -> dict[str, Any]:
         context = self.context
@@ -417,6 +426,9 @@ class IStorageStore(ABC):
         If the service has received the step's result, you find it in
         `request.context[request.operation_id]`. If that key is missing, the step may never have
         run, so check whether there is anything to undo.
+
+        The compensation has failed if the method raises, returns False, or returns a result that
+        states a failure. Any other return value, such as None or a cursor, is a success.
         """
         raise self._not_implemented("compensate_operation")
 
@@ -432,8 +444,9 @@ class IStorageStore(ABC):
 
         If this method raises, the event is retried. After eight failed attempts, the store is
         parked: it receives no further events until you call
-        `service.redrive("projection:<store_name>")`. If the method raises `Permanent`, the store is
-        parked immediately. If it raises `ConnectionError`, the event is retried indefinitely.
+        `service.redrive("projection:<store_name>")`. If the method raises `Permanent` or returns
+        False, the store is parked immediately. If it raises `ConnectionError`, the event is retried
+        indefinitely.
 
         An event can arrive again after a crash, and all events arrive again if you call
         `service.rebuild_projection`. To avoid applying an event twice, save `event.global_position`
@@ -492,7 +505,7 @@ def _has_succeeded(result: object) -> bool:
 def _has_applied(result: object) -> bool:
     if isinstance(result, (CommitResult, OperationResult)):
         return _has_succeeded(result)
-    return not isinstance(result, AbortResult)
+    return not (isinstance(result, AbortResult) or result is False)
 
 
 # The results that the engine accepts as a success, as in `callbacks/answers.rs`.
@@ -501,7 +514,7 @@ _IS_SUCCESS: dict[str, Callable[[Any], bool]] = {
     "commit_transaction": _has_succeeded,
     "abort_transaction": lambda it: it is None or it is True or _has_succeeded(it),
     "execute_operation": _has_succeeded,
-    "compensate_operation": _has_succeeded,
+    "compensate_operation": lambda it: _has_succeeded(it) or is_plain_success(it),
     "apply_event": _has_applied,
 }
 
@@ -522,6 +535,10 @@ class PythonStore:
     is_native_subclass: bool = False
     """Whether it overrides methods of a durable native store, and so has other transaction ids."""
     needs_type: bool = False
+    is_built_in: bool = False
+    """Whether the package's code interprets its operations."""
+    place: str | None = None
+    """Where it keeps its data, such as a collection. Only compared for equality."""
     worker: object | None = None
     """If the store stands for a workflow: the object that runs its code."""
 
@@ -533,11 +550,13 @@ class PythonStore:
         group: AttemptGroup | None = None,
         abort: Callable[[str, str], None] | None = None,
         positions: PositionChecks | None = None,
+        place: str | None = None,
     ) -> PythonStore:
         """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
         from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode, as_projection
         from .._runtime.bridge import in_step_thread
+        from .fields import fields_of
         from .running_steps import RunningSteps
         from .upcasting import with_latest_events
 
@@ -577,6 +596,8 @@ class PythonStore:
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
             numbers_operations=getattr(store, "_numbers_operations", False) is True,
             needs_type=needs_type(store),
+            is_built_in=fields_of(store).is_built_in,
+            place=place,
             is_native_subclass=(
                 isinstance(store, IStorageStore)
                 and isinstance(getattr(store, "_native", None), NativeStore)

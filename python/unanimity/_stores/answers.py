@@ -1,13 +1,14 @@
 """Recognizes the explicit responses of stores and consensus services that use their own classes.
 
 Invariant: only a value that states a failure counts as one. A store may also return its own data,
-such as a row whose column `status` is "FAILED".
+such as a cursor, or a row whose column `status` is "FAILED".
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum
+from inspect import iscoroutine
 from typing import Any
 
 from .._base.log import warn_user
@@ -20,7 +21,11 @@ _RESULT_FIELDS = frozenset(
 
 
 def _field(answer: Any, name: str) -> Any:
-    return answer.get(name) if isinstance(answer, Mapping) else getattr(answer, name, None)
+    try:
+        return answer.get(name) if isinstance(answer, Mapping) else getattr(answer, name, None)
+    except Exception:
+        # A closed cursor or an expired row may raise for any attribute.
+        return None
 
 
 def _word(value: object) -> str | None:
@@ -29,19 +34,38 @@ def _word(value: object) -> str | None:
     return value.upper() if isinstance(value, str) else None
 
 
-def _states_failure(answer: object) -> bool:
+def _has_failure_status(answer: Any) -> bool:
+    if type(answer) is tuple and len(answer) == 2:
+        return answer[0] is False and isinstance(answer[1], (str, BaseException))
     words = (_word(answer), _word(_field(answer, "status")))
     return not _FAILURES.isdisjoint(words) or any(_field(answer, it) is False for it in _FLAGS)
 
 
+def _is_false(answer: Any) -> bool:
+    is_numpy = type(answer).__module__ == "numpy" and type(answer).__name__ in ("bool", "bool_")
+    return answer is False or (is_numpy and not answer)
+
+
+def states_failure(answer: Any) -> bool:
+    """Whether the return value of a step says that it has failed, or shows that it has not run."""
+    return isinstance(answer, BaseException) or iscoroutine(answer) or _has_failure_status(answer)
+
+
+def is_plain_success(answer: Any) -> bool:
+    """Whether a compensation or an eventual operation has succeeded without saying "SUCCESS"."""
+    from . import AbortResult, CommitResult, OperationResult, PrepareResult
+
+    # A result of the interface with any other status is invalid.
+    is_result = isinstance(answer, (AbortResult, CommitResult, OperationResult, PrepareResult))
+    return not (is_result or _is_false(answer) or states_failure(answer))
+
+
 def is_failure(answer: Any) -> bool:
-    """Whether a method that needs no result has returned a failure, and not the store's data."""
-    if isinstance(answer, (str, Enum)):
-        return _states_failure(answer)
-    if type(answer) is tuple and len(answer) == 2:
-        return answer[0] is False and isinstance(answer[1], (str, BaseException))
-    if not _states_failure(answer):
-        return False
+    """Whether `apply_event` or a cleanup has returned a failure, and not the store's data."""
+    if not _has_failure_status(answer):
+        return _is_false(answer)
+    if isinstance(answer, (str, Enum)) or type(answer) is tuple:
+        return True
     names: Any = answer if isinstance(answer, Mapping) else getattr(answer, "_fields", None)
     names = names or getattr(answer, "__dict__", None) or getattr(answer, "__slots__", ())
     if all(it in _RESULT_FIELDS or str(it).startswith("error") for it in names):
@@ -53,20 +77,6 @@ def is_failure(answer: Any) -> bool:
     return False
 
 
-def is_rejection(answer: Any) -> bool:
-    """Whether a truthy response to a proposal says that it was not accepted."""
-    is_pair = isinstance(answer, (tuple, list)) and len(answer) > 0
-    return _states_failure(answer) or (is_pair and (answer[0] is False or is_rejection(answer[0])))
-
-
 def decision_in(status: object) -> str | None:
     """Return the decision in a result of `get_consensus_status`, or None if it names none."""
     return _word(_field(status, "decision"))
-
-
-def warn_of_false(origin: str) -> None:
-    """Report a bare False from `apply_event`, which stores also return for a duplicate."""
-    warn_user(
-        f"{origin} returned False, which counts as applied; a failed apply_event must raise an "
-        "exception, and a successful one should return None"
-    )

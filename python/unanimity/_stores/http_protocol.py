@@ -26,6 +26,7 @@ from . import (
     PrepareRequest,
     PrepareResult,
 )
+from .answers import is_plain_success, states_failure
 
 BODY_BYTES_MAX = 16 << 20
 KEY_HEADER = "idempotency-key"
@@ -107,10 +108,15 @@ def answer_body(method: str, answer: Any) -> dict[str, Any]:
         return {"transactions": [str(name) for name in answer]}
     if method == "abort" and (answer is None or answer is True):
         return {"status": "SUCCESS"}
+    if method == "compensate" and is_plain_success(answer):
+        return {"status": "SUCCESS"}
     if method in ("commit", "execute") and isinstance(answer, AbortResult):
         # The client sees only the fields, and would mistake this "SUCCESS" for a commit.
         raise TypeError(f"{METHODS[method]}() returned {answer!r}, which is the wrong result type")
     body = dict(vars(answer))
+    if method == "compensate" and not states_failure(body.get("result")):
+        # Nothing reads it, and it may be any object.
+        body.pop("result", None)
     if isinstance(message := body.get("error_message"), HeldMessage):
         body["error_message"] = str(message) if _HELD_MARK in message else _HELD_MARK + message
     return body

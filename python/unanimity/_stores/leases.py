@@ -15,13 +15,9 @@ from .._base.forks import live_members
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from .field_check import FieldCheck
-
 
 class StoreUser(Protocol):
     """The part of a service that stores depend on."""
-
-    _field_check: FieldCheck
 
     @property
     def stores(self) -> Mapping[str, Any]:

@@ -1,9 +1,8 @@
 """The operations of each store as typed methods, and the fields that each store reads.
 
 `Transaction.on(store)` and `Saga.on` return an instance of one of these classes. Each method adds
-one operation in the format that the store expects. Invariant: `fields` lists everything that the
-store reads in addition to `COMMON_FIELDS`, so that a misspelled field in `Transaction.add` is
-reported.
+one operation in the format that the store expects. Invariant: `_fields_by_type` lists everything
+that a built-in store reads in addition to `COMMON_FIELDS`, because any other field is rejected.
 """
 
 from __future__ import annotations
@@ -48,6 +47,7 @@ COMMON_FIELDS = frozenset(
         "key",
         "listed_as",
         "max_retries",
+        "metadata",
         "operation_id",
         "pivot",
         "resource",
@@ -56,7 +56,7 @@ COMMON_FIELDS = frozenset(
         "type",
     }
 )
-"""The fields that the engine reads for every store."""
+"""The fields that an operation may have in every store."""
 
 AddOperation = Callable[[str, dict[str, Any]], str]
 """Adds an operation with the given type and fields, and returns its id."""
@@ -91,9 +91,11 @@ class Operations:
     fields: ClassVar[frozenset[str] | None] = None
     """The names of the operation fields that this store reads, or None if it accepts any field.
 
-    If an operation has a field that is not listed, such as a misspelled one, the service issues a
-    warning. Fields that all stores have, such as "store" and "type", need not be listed.
+    If an operation has a field that is not listed, such as a misspelled one, the service rejects
+    the request. Fields that all stores have, such as "type" and "metadata", need not be listed.
     """
+
+    _fields_by_type: ClassVar[Mapping[str, tuple[str, ...]]] = {}
 
     __slots__ = ("_add",)
 
@@ -143,6 +145,7 @@ class SqlOperations(Operations):
     """
 
     fields = frozenset({"expect_rows", "many", "parameters", "statement"})
+    _fields_by_type: ClassVar = {"execute": ("statement", "parameters", "many", "expect_rows")}
     __slots__ = ()
 
     def execute(
@@ -209,10 +212,14 @@ def _as_row(row: Any) -> Any:
     return tuple(row) if isinstance(row, Sequence) else row
 
 
+_BY_KEY: dict[str, tuple[str, ...]] = {"check": ("value", "exists"), "delete": ()}
+
+
 class _KeyOperations(Operations):
     """The operations that all key-value stores share."""
 
     fields = frozenset({"exists", "value"})
+    _fields_by_type: ClassVar = {"put": ("value",), **_BY_KEY}
     __slots__ = ()
 
     def delete(self, key: str, *, operation_id: str | None = None) -> str:
@@ -277,6 +284,7 @@ class RedisOperations(_KeyOperations):
     """The operations of `RedisStore`."""
 
     fields = frozenset({"exists", "ttl_seconds", "value"})
+    _fields_by_type: ClassVar = {"put": ("value", "ttl_seconds"), **_BY_KEY}
     __slots__ = ()
 
     def put(
@@ -296,6 +304,7 @@ class ObjectOperations(_KeyOperations):
     """The operations of `S3Store`."""
 
     fields = frozenset({"content_type", "exists", "file", "value"})
+    _fields_by_type: ClassVar = {"put": ("value", "file", "content_type"), **_BY_KEY}
     __slots__ = ()
 
     def put(
@@ -354,6 +363,10 @@ class GraphOperations(Operations):
     """The operations of `FalkorStore` and `LadybugStore`."""
 
     fields = frozenset({"exists", "parameters", "statement"})
+    _fields_by_type: ClassVar = {
+        "execute": ("statement", "parameters"),
+        "check": ("statement", "parameters", "exists"),
+    }
     __slots__ = ()
 
     def execute(
@@ -416,13 +429,6 @@ def operations_of(store: Any, add: AddOperation) -> Any:
     offer = getattr(store, "operations_for", None)
     # An `AsyncMock` has every method, as a coroutine function.
     return None if offer is None or iscoroutinefunction(offer) else offer(add)
-
-
-def fields_of(store: Any) -> frozenset[str] | None:
-    """Return the fields that a store reads, or None if it accepts any."""
-    offered = operations_of(store, lambda type, fields: "")
-    fields = offered.fields if isinstance(offered, Operations) else None
-    return None if fields is None else fields | COMMON_FIELDS
 
 
 def types_of(store: Any) -> frozenset[str] | None:

@@ -8,7 +8,7 @@ operations.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from copy import copy
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
@@ -219,14 +219,15 @@ class Participant(IStorageStore):
         that dict's "type". If the operation has no `compensation` field, this calls the function
         that you have registered with `ParticipantOperation.compensation`.
         """
-        undoing = request.operation.get("compensation")
+        request = copy(request)
+        undoing, request._needs_result = request.operation.get("compensation"), False
         if undoing is None and "compensation" in request.operation:
             return OperationResult(self.store_name, "SUCCESS")
         if undoing is not None:
             found = self._operations.get(undoing.get("type"))
             if found is None:
                 return self._unknown(f"operation {undoing.get('type')!r} to compensate with")
-            request = replace(request, operation=undoing)
+            request.operation = undoing
             return self._result_of(await found.run(request))
         type = request.operation["type"]
         found = self._operations.get(type)

@@ -21,6 +21,7 @@ from .._values.type_hints.annotations import signature_of
 from .._values.type_hints.argument_binding import Binder, accepts_call, unmarked
 from .._values.type_hints.declarations import computed_defaults, may_alter_arguments
 from . import AbortResult, CommitResult, OperationRequest, OperationResult, PrepareResult, is_async
+from .answers import states_failure
 from .operations import COMMON_FIELDS
 
 if TYPE_CHECKING:
@@ -131,6 +132,12 @@ class StepFunction(Generic[_Parameters, _Result]):
         return f"<step '{self.type}' of {self.participant!r}>"
 
 
+def parameters_of(handler: object) -> list[str] | None:
+    """Return the parameters of a registered step function, or None for any other handler."""
+    signature = getattr(handler, _SIGNATURE, None)
+    return None if signature is None else list(signature.parameters)
+
+
 def mistake_in_arguments(handler: object, operation: Mapping[str, Any]) -> str | None:
     """Return why a step function would reject the fields of an operation, or None.
 
@@ -197,15 +204,20 @@ def _handler(
         passed = {name: it for name, it in values.items() if name not in omitted}
         return passed if accepts_call(function, (), passed) else values
 
-    def recorded(result: Any) -> Any:
+    def recorded(request: OperationRequest, result: Any) -> Any:
         if isinstance(result, (OperationResult, PrepareResult, CommitResult, AbortResult)):
             return result
-        return record_step_result(function, result)
+        try:
+            return record_step_result(function, result)
+        except Exception:
+            if request._needs_result or states_failure(result):
+                raise
+            return None
 
     async def awaited(request: OperationRequest, begin: Callable[[], Awaitable[Any]]) -> Any:
         token = _CURRENT_REQUEST.set(request)
         try:
-            return recorded(await begin())
+            return recorded(request, await begin())
         finally:
             _CURRENT_REQUEST.reset(token)
 
@@ -221,7 +233,9 @@ def _handler(
         _CURRENT_REQUEST.set(request)
         result = function(**arguments(request))
         # A synchronous wrapper of an async function returns a coroutine, which the caller awaits.
-        return awaited(request, lambda: result) if inspect.isawaitable(result) else recorded(result)
+        if inspect.isawaitable(result):
+            return awaited(request, lambda: result)
+        return recorded(request, result)
 
     return _with_signature(update_wrapper(run, function), signature, required)
 

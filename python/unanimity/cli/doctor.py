@@ -38,6 +38,7 @@ from .doctor_servers import journal_findings
 from .doctor_stores import store_findings
 from .doctor_upgrade import upgrade_findings
 from .findings import Finding, bad, note, ok, warning, worst_first
+from .gc import retention_of
 from .journal import existing_journal, open_journal
 from .output import report, size
 from .services import (
@@ -228,12 +229,11 @@ def _open_work_findings(
 def _retention_findings(
     reader: JournalReader, arguments: Namespace, status: dict[str, Any]
 ) -> Iterator[Finding]:
-    config = arguments.settings
-    days = 30.0 if config is None else config.retention.finished_days
-    if days is None:
+    if (seconds := retention_of(arguments.settings, reader)) is None:
         yield note("retention", "finished coordinations are kept forever", f"see `{command('gc')}`")
     else:
         # Allow an extra day: removal is periodic, and happens only while a service is running.
+        days = seconds / _DAY
         old = reader.count_ended((days + 1) * _DAY, True)
         if old:
             yield note(

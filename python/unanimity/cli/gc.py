@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from .._operate.control.deployment import Reader
 
 _DAY = 86_400.0
-# The default of retention.finished_days.
-_RETENTION_DAYS = 30.0
 _WITHOUT_STEPS = ("two_phase_commit", "event_sourcing")
 
 
@@ -205,18 +203,27 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
     return count
 
 
+def retention_of(config: CoordinationConfig | None, reader: Reader) -> float | None:
+    """Return for how many seconds finished coordinations are kept, or None for no limit."""
+    if config is None or config.setting("retention.finished_days").where == "default":
+        return reader.retention()
+    days: float | None = config.retention.finished_days
+    return None if days is None else days * _DAY
+
+
 def _age(arguments: Namespace) -> float:
-    if arguments.older_than is not None:
-        age: float = arguments.older_than
-        return age
-    if arguments.settings is None:
-        return _RETENTION_DAYS * _DAY
-    days: float | None = arguments.settings.retention.finished_days
-    if days is None:
+    age: float | None = arguments.older_than
+    if age is None and is_in_cluster(arguments.journal):
+        age = retention_of(arguments.settings, all_in_cluster(arguments.journal, arguments)[0])
+    elif age is None:
+        with open_journal(existing_journal(arguments.journal)) as reader:
+            age = retention_of(arguments.settings, reader)
+    if age is None:
         raise UsageError(
-            "the configuration keeps finished coordinations forever; specify --older-than AGE"
+            "the configuration keeps finished coordinations forever, or version 0.5.0 has kept "
+            "them for more than 30 days without recording how long; specify --older-than AGE"
         )
-    return days * _DAY
+    return age
 
 
 def _remove(reader: JournalReader, age: float, batch: int, began: float) -> int:

@@ -686,7 +686,7 @@ def _add_maintenance(verbs: Verbs) -> None:
         metavar="AGE",
         help=(
             "remove coordinations that finished more than AGE ago, such as 30d, 12h, 45m or 90s "
-            "(default: retention.finished_days)"
+            "(default: retention.finished_days, or else the journal's retention)"
         ),
     )
     _add_stores(gc)

@@ -49,7 +49,6 @@ __all__ = [
     "services_of",
 ]
 
-NO_RETENTION = {"finished_days": None}
 """For a service that does not know the application's retention."""
 
 
@@ -119,13 +118,10 @@ def call_service(
     from .._service import CoordinationService
     from .lock_advice import advising_on_locks
 
-    if config is None:
-        config = {"retention": NO_RETENTION}
-
     async def run() -> _Answer:
         service = CoordinationService(stores, journal=journal, config=config, **options)
         # A command removes only what it is asked to, and reports it.
-        Internals(service).disable_retention()
+        Internals(service).run_as_command()
         async with service, advising_on_locks(service) if takes_locks else nullcontext():
             return await call(service)
 

@@ -30,7 +30,7 @@ from .._workflows.worker.deployment_check import check_open_runs, check_schedule
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, report, say, warn
-from .services import NO_RETENTION, call_service, is_in_cluster, services_in_cluster
+from .services import call_service, is_in_cluster, services_in_cluster
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
@@ -130,7 +130,7 @@ def in_own_service(
     """Call a function with a service that exists only for that, and has no stores or workflows."""
     journal = existing_journal(journal)
     # Other commands must not rely on it.
-    config: dict[str, Any] = {"retention": NO_RETENTION, "control": {"enabled": False}}
+    config: dict[str, Any] = {"control": {"enabled": False}}
     if settings is not None:
         config["journal_values_max_bytes"] = settings.journal_values_max_bytes
     return call_service(journal, {}, config, call, workflows=[])

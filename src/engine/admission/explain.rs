@@ -9,6 +9,7 @@ use crate::model::ids::StoreName;
 use crate::model::operation::Operation;
 use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts};
 use crate::protocol::choreography::Route;
+use crate::protocol::fields::stores::FieldsByStore;
 use crate::protocol::{eventual, fields, saga};
 
 use super::plan::{Refusal, invalid};
@@ -41,10 +42,12 @@ pub struct StorePart {
     pub operations: usize,
 }
 
-/// Rejects a request that every service would reject. No store is consulted.
-pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
+/// Rejects a request that every service with these stores would reject. No store is called. Returns
+/// whether a step refers to a result. Without `stores`, the fields are not checked.
+pub fn check(parts: RequestParts, stores: Option<&FieldsByStore>) -> Result<bool, WouldReject> {
     let request = CoordinationRequest::check(parts).map_err(invalid)?;
-    fields::check_new(&request, |_| false).map_err(invalid)?;
+    let checked = stores.map(|all| fields::check_new(&request, all, |it| all.contains_key(it)));
+    let has_references = checked.transpose().map_err(invalid)?.unwrap_or(false);
     let is_known_to_store = |_: &Operation| true;
     match request.kind {
         CoordinationType::EventualConsistency => {
@@ -58,6 +61,7 @@ pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
         }
         CoordinationType::TwoPhaseCommit | CoordinationType::EventSourcing => Ok(()),
     }
+    .map(|()| has_references)
 }
 
 impl Coordinator {
@@ -70,7 +74,7 @@ impl Coordinator {
 
 impl Core {
     fn explain(&self, request: &Arc<CoordinationRequest>) -> Result<Explanation, Refusal> {
-        fields::check_new(request, |store| self.ports.store(store).is_some()).map_err(invalid)?;
+        self.check_new(request).map_err(invalid)?;
         drop(self.machine_for(request, 1)?);
         let choice = self.last_resource_of(request)?;
         let is_two_phase = request.kind == CoordinationType::TwoPhaseCommit;

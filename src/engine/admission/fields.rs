@@ -1,7 +1,7 @@
 //! Checks the fields of a new request before it gets a state machine.
 //!
 //! Invariant: a request that the journal already has gets its recorded result, even if it fails
-//! these checks.
+//! these checks. What an outbox or a bus already has is not checked again.
 
 use std::sync::Arc;
 
@@ -10,38 +10,86 @@ use tokio::time::timeout;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
+use crate::model::notes::{INCARNATION_KEY, REFERENCES_KEY, RUN_KEY, STORES_KEY};
+use crate::model::operation::Invalid;
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
+use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::fields::check_new;
 use crate::protocol::fields::versions::{Unchecked, unchecked_streams};
+use crate::protocol::lock_block::Origin;
 
 use super::intake::refuse;
+use crate::engine::Waiter;
 use crate::engine::core::{Core, Message, Submission};
 use crate::engine::locks::locking::LOOKUP_MAX;
 use crate::engine::recovery::followers::Follower;
 
 impl Core {
+    /// See [`check_new`].
+    pub(super) fn check_new(&self, request: &CoordinationRequest) -> Result<bool, Invalid> {
+        let options = &self.ports.options;
+        // A run that is older than these checks may have recorded its operations long ago.
+        let started = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int).map(Timestamp);
+        if request.metadata.get(RUN_KEY).is_some()
+            && options.checks_fields_since.is_none_or(|since| started < Some(since))
+        {
+            return Ok(false);
+        }
+        check_new(request, &options.store_fields, |store| self.ports.store(store).is_some())
+    }
+
+    /// Returns a caller's request if it may be submitted. Otherwise responds to the caller.
+    pub(crate) fn admit_fields(
+        &self,
+        mut request: CoordinationRequest,
+        waiter: Waiter,
+    ) -> Option<(Arc<CoordinationRequest>, Waiter)> {
+        let checked = self.check_new(&request);
+        request.set_note(STORES_KEY, None);
+        request.set_note(REFERENCES_KEY, (checked == Ok(true)).then_some(Value::Bool(true)));
+        if checked.is_err() {
+            Origin::take(&mut request);
+        }
+        let request = Arc::new(request);
+        let waiter = self.reporting(&request, waiter);
+        let Err(invalid) = checked else { return Some((request, waiter)) };
+        let count = request.operations.len();
+        let outcome = Outcome::refused("request.invalid", invalid.to_string(), count);
+        self.respond_unless_known(request, waiter, outcome);
+        None
+    }
+
+    fn respond_unless_known(
+        &self,
+        request: Arc<CoordinationRequest>,
+        waiter: Waiter,
+        outcome: Outcome,
+    ) {
+        let now = self.clock.now();
+        let callers = Follower::of_request(vec![waiter], &request, now).collect();
+        self.respond_unless_stored(request, callers, outcome, None, now);
+    }
+
     /// Returns a submission that may proceed. Any other gets a response, or is submitted again.
     pub(super) fn check_fields(&self, submission: Submission) -> Option<Submission> {
         let (request, count) = (&submission.request, submission.request.operations.len());
-        let checked = check_new(request, |store| self.ports.store(store).is_some());
-        let outcome = match checked.map(|()| unchecked_streams(request)) {
-            Ok(Ok(streams)) if streams.is_empty() || self.streams().is_err() => {
+        let outcome = match unchecked_streams(request) {
+            Ok(streams) if streams.is_empty() || self.streams().is_err() => {
                 return Some(submission);
             }
-            Ok(Ok(streams)) => {
+            Ok(streams) => {
                 self.resubmit_with_versions(submission, streams);
                 return None;
             }
-            Ok(Err(conflict)) => Outcome {
+            Err(conflict) => Outcome {
                 kind: OutcomeKind::Aborted,
                 state: TransactionState::Aborted,
                 ..Outcome::refused(&conflict.code, conflict.message, count)
             },
-            Err(invalid) => Outcome::refused("request.invalid", invalid.to_string(), count),
         };
-        let now = self.clock.now();
-        let callers = Follower::of_request(vec![submission.waiter], request, now).collect();
-        self.respond_unless_stored(submission.request, callers, outcome, None, now);
+        self.respond_unless_known(submission.request, submission.waiter, outcome);
         None
     }
 

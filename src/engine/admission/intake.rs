@@ -204,6 +204,7 @@ impl EngineState {
             return core.refresh_usage_or_reject(submission, refusal);
         }
         core.note_reversible_pivot(&mut submission.request);
+        core.note_stores(&mut submission.request);
         let Submission {
             request, recorded, attachment, enlisted, waiter, is_nested, origin, ..
         } = submission;

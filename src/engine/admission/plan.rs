@@ -23,7 +23,7 @@ use crate::protocol::saga::{self, Saga};
 use crate::protocol::two_phase::{self, ParticipantPlan, TwoPhase};
 use crate::protocol::workflow::dispatch::Dispatcher;
 use crate::protocol::workflow::{Settings, Workflow};
-use crate::protocol::{Assignment, Coordination, Machine};
+use crate::protocol::{Assignment, Coordination, Machine, fold, operator};
 
 use crate::engine::core::Core;
 
@@ -42,6 +42,15 @@ pub struct Refusal {
 
 fn is_not_pivot(operation: &Operation) -> bool {
     operation.body.get("pivot") != Some(&Value::Bool(true))
+}
+
+fn may_have_proposed(open: &OpenCoordination) -> bool {
+    let Some(((at, begin), later)) = open.records.split_first() else { return false };
+    let Some(mut stored) = fold::from_begin(*at, begin) else { return false };
+    for (at, record) in later {
+        fold::apply(&mut stored, *at, record);
+    }
+    operator::may_have_proposed(&stored)
 }
 
 impl Core {
@@ -112,6 +121,9 @@ impl Core {
         request: &Arc<CoordinationRequest>,
         open: &OpenCoordination,
     ) -> Result<Coordination, Refusal> {
+        if self.ports.options.lacks_consensus && may_have_proposed(open) {
+            return Err(invalid(operator::Rejection::ConsensusDecides));
+        }
         let assignment = self.assignment(request, open.owner.clone(), open.epoch);
         let records = &open.records;
         Ok(match request.kind {

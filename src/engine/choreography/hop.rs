@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 use crate::base::reply::Reply;
 use crate::events::{BusEvent, EventBusError, Handled};
 use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX, hex};
+use crate::model::notes::REFERENCES_KEY;
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
@@ -82,7 +83,17 @@ impl Core {
             Ok(request) => Arc::new(request),
             Err(message) => return reply.send(failed(message)),
         };
+        let step = id_of_hop(&slip.request.id, operation, Work::Execute, slip.hashes_hop_ids);
+        let step = step.ok().filter(|_| slip.work == Work::Compensate);
         let hop = Hop { slip, route, operation, reply };
+        let submit = self.reply(move |core, request: Result<_, EngineError>| match request {
+            Ok(request) => core.submit_hop(hop, request),
+            Err(error) => hop.reply.send(failed(error)),
+        });
+        self.inherit_stores(request, step, submit);
+    }
+
+    fn submit_hop(&self, hop: Hop, request: Arc<CoordinationRequest>) {
         self.post_work(move |state, core| {
             let RoutingSlip { request: saga, began_at, .. } = &hop.slip;
             if core.has_all_hops() && state.is_other_saga(&saga.id, *began_at) {
@@ -324,7 +335,9 @@ pub(super) fn hop_request(
     }
     // The hop continues the saga's trace.
     let trace = trace_entries(&saga.metadata).cloned();
-    let metadata = trace.chain([(HOP_KEY.into(), Value::Map(notes))]).collect();
+    let references =
+        saga.metadata.get(REFERENCES_KEY).map(|it| (REFERENCES_KEY.into(), it.clone()));
+    let metadata = trace.chain(references).chain([(HOP_KEY.into(), Value::Map(notes))]).collect();
     Ok(CoordinationRequest {
         id: id?,
         kind: match slip.work {

@@ -19,12 +19,13 @@ use crate::model::record::Record;
 use crate::model::step::StepSummary;
 use crate::model::value::Text;
 use crate::model::workflow::run::{Message, MessageBody};
-use crate::protocol::operator::{self, Action, Command};
+use crate::protocol::operator::{self, Action, Command, Rejection};
 
 use super::commands::cannot_resolve;
 use super::dead_letters::{choose, dead_letters};
 use crate::engine::choreography::{Hops, find_hops, is_choreographed};
 use crate::engine::error::EngineError;
+use crate::engine::known::has_consensus;
 use crate::engine::projections::is_projection;
 use crate::engine::workflows::messages::{append_of, unavailable, unconfirmed};
 use crate::engine::workflows::runs::no_runs;
@@ -50,7 +51,7 @@ pub fn execute(
         Command::Abort => EngineError::CannotAbort { id: id.to_string(), reason: reason.into() },
         Command::Resolve(_) => cannot_resolve(id, &reason),
     };
-    match operator::decide(&stored, command, reason) {
+    match decide(&**journal, &stored, command, reason)? {
         Ok(Action::Nothing) => {}
         Ok(Action::Send(body)) => {
             if !send(journal, id, Text::default(), body)? {
@@ -71,6 +72,21 @@ pub fn execute(
         Err(rejection) => return Err(reject(&rejection.to_string())),
     }
     find(journal, id)
+}
+
+/// Decides a command without asking a consensus service, whose decision is final.
+fn decide(
+    journal: &dyn Journal,
+    stored: &StoredCoordination,
+    command: Command,
+    reason: &str,
+) -> Result<Result<Action, Rejection>, JournalError> {
+    let action = operator::decide(stored, command, reason);
+    let is_abort = command.decision() == Decision::Abort && matches!(action, Ok(Action::Record(_)));
+    if is_abort && operator::may_have_proposed(stored) && has_consensus(journal)? != Some(false) {
+        return Ok(Err(Rejection::ConsensusDecides));
+    }
+    Ok(action)
 }
 
 fn is_driven(journal: &Arc<dyn Journal>, stored: &StoredCoordination) -> Result<bool, EngineError> {
@@ -107,7 +123,7 @@ pub fn preview(
     decision: Decision,
 ) -> Result<Vec<String>, EngineError> {
     let stored = find_for_resolving(journal, id)?;
-    let action = operator::decide(&stored, Command::Resolve(decision), "");
+    let action = decide(&**journal, &stored, Command::Resolve(decision), "")?;
     let records = match action.map_err(|rejection| cannot_resolve(id, &rejection))? {
         Action::Nothing => Vec::new(),
         Action::Record(records) => records,

@@ -153,6 +153,9 @@ impl EngineState {
             return reply
                 .send(StepAnswer::Transient { message, cause: TransientCause::Unreachable });
         }
+        if let Some(answer) = core.answer_for_other_store(&request, &store, store_work) {
+            return reply.send(answer);
+        }
         let attachment = entry.attachment.clone();
         let work = store_work;
         let call = ExecuteCall { request, step, work, attempt, context, timeout, attachment };

@@ -108,13 +108,6 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
 }
 
 impl Coordinator {
-    /// The creation time of each store that records one.
-    pub fn store_identities(&self) -> Vec<(StoreName, Timestamp)> {
-        let stores = self.core.ports.stores.iter();
-        let all = stores.filter_map(|(name, store, _)| Some((name.clone(), store.created_at()?)));
-        all.filter(|(_, at)| *at != SUBCLASS_IDENTITY).collect()
-    }
-
     /// The stores that have been unreachable since startup, each with its error.
     pub fn late_stores(&self) -> Vec<(StoreName, String)> {
         let late = lock(&self.core.late_stores.0);

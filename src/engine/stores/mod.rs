@@ -3,6 +3,7 @@
 pub(super) mod calls;
 pub(super) mod decision_copies;
 pub(super) mod gathered_results;
+mod identities;
 pub(super) mod last_resource;
 pub(super) mod late_stores;
 pub mod outages;

@@ -1,14 +1,15 @@
-"""Each field of an operation takes effect in each coordination type, or the caller is told."""
+"""Each field of an operation takes effect in each coordination type, or the request is rejected."""
 
 import asyncio
 import enum
 import itertools
 import random
 import re
+import sqlite3
 import subprocess
 import sys
 import uuid
-import warnings
+from contextlib import closing
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -28,11 +29,15 @@ from unanimity import (
     LocalLockManager,
     LockTimeout,
     OperationResult,
+    Participant,
     PrepareResult,
+    UnanimityError,
     _engine,
+    durable,
 )
 from unanimity._stores.operations import COMMON_FIELDS
-from unanimity.stores import MemoryStore
+from unanimity.stores import FileStore, MemoryStore, SqliteStore
+from user_code.dict_store import DictStore
 from waiting import until
 
 TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTS, EVENTUAL = CoordinationType
@@ -125,15 +130,14 @@ def test_the_manual_states_the_effect_of_each_reserved_field_in_each_type():
     for names, cells in re.findall(r"(?m)^\| (`.*?) \| (.*\|.*\|.*\|.*\|.*) \|$", PAGE.read_text()):
         for name in re.findall(r"`(\w+)`", names):
             for kind, cell in zip(CoordinationType, cells.split(" | "), strict=True):
-                words = {"warning": "ignored", "rejected": "rejected", "data": "passed"}
+                words = {"no effect": "harmless", "rejected": "rejected", "data": "passed"}
                 stated[name, kind.value] = words.get(cell, "honoured")
-    rows = [it for it in _engine.field_treatments() if it[0]]
-    assert stated == {(name, kind): treatment for name, kind, treatment, _ in rows}
+    assert stated == {(name, kind): it for name, kind, it in _engine.field_treatments()}
     assert COMMON_FIELDS - {"listed_as"} <= {name for name, _ in stated}
 
 
 SAMPLES = {
-    **{"key": "k", "resource": "r", "access": "read", "max_retries": 1, "timeout_seconds": 50},
+    **{"key": "k", "resource": "r", "access": "read", "max_retries": 1, "timeout_seconds": 60},
     **{"compensation": {"type": "undo"}, "depends_on": ["first"], "pivot": True},
     **{"on": "first.completed", "emits": "done", "stream": "s", "expected_version": 1},
     **{"data": {"n": 1}, "metadata": {"n": 1}, "store": "a", "type": "do", "operation_id": "id"},
@@ -141,45 +145,129 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("kind", CoordinationType)
-async def test_the_caller_is_told_exactly_about_the_fields_without_an_effect(service, kind):
-    for name, _, treatment, _ in (it for it in _engine.field_treatments() if it[1] == kind.value):
+async def test_exactly_the_fields_that_the_manual_names_are_rejected(service, kind):
+    for name, _, treatment in (it for it in _engine.field_treatments() if it[1] == kind.value):
         base = {"stream": f"of {name}"} if kind is EVENTS else {}
-        field = {name or "text": SAMPLES.get(name, "tea")}
+        field = {name: SAMPLES[name]}
         request = request_of(kind, {**base, "operation_id": "first"}, {**base, **field})
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            result = await service.coordinate_transaction(request)
-        told = [it for it in caught if repr(name or "text") in str(it.message)]
-        assert (len(told), len(caught)) == (treatment == "ignored",) * 2, name
-        assert all(it.filename == __file__ for it in told)
+        result = await service.coordinate_transaction(request)
         assert result.success == (treatment != "rejected"), (name, result.error_message)
         assert result.success or repr(name) in result.error_message
 
 
-async def test_a_warning_appears_once_for_each_place(service):
-    with pytest.warns(RuntimeWarning, match="'text'") as caught:
-        for _ in range(3):
-            async with service.transaction(coordination_type=EVENTS) as tx:
-                tx.add("a", "added", stream="ann", text="likes tea")
-                tx.add("a", "added", stream="ann", text="likes coffee")
-    assert len({it.lineno for it in caught}) == len(caught) == 2
-
-
 @pytest.mark.parametrize(
-    ("fields", "text"),
+    ("kind", "fields", "words"),
     [
-        ({"type": "delete", "value": 1}, "'value'"),
-        ({"type": "put", "value": 1, "access": "read"}, "remove 'access'"),
-        (
-            {"type": "put", "value": 1, "compensation": None, "timeout_seconds": 0},
-            "no separate timeout",
-        ),
+        (EVENTS, {"stream": "s", "text": "tea"}, ["'text'", "into 'data'"]),
+        (EVENTS, {"stream": "s", "expectedVersion": 0}, ["did you mean 'expected_version'?"]),
+        (TWO_PHASE, {"timeout_seconds": 1}, ["'timeout_seconds'"]),
+        (TWO_PHASE, {"depends_on": ["last"]}, ["'depends_on'", "move 'last'"]),
+        *((it, {"timeout_seconds": 0}, ["is 0"]) for it in (SAGA, CHOREOGRAPHY, EVENTUAL)),
     ],
 )
-async def test_a_field_that_does_not_do_what_it_says_is_reported(service, fields, text):
-    operation = {"store": "m", "key": "k", "compensation": None, **fields}
-    with pytest.warns(RuntimeWarning, match=text):
-        assert await service.coordinate_transaction(request_of(SAGA, operation))
+async def test_a_field_that_its_type_would_drop_is_rejected_every_time(
+    service, store, kind, fields, words
+):
+    last = {"operation_id": "last", "stream": "s"}
+    request = request_of(kind, {**fields, "operation_id": "mine"}, last)
+    for _ in range(2):
+        result = await service.coordinate_transaction(request)
+        assert (result.code, store.calls) == ("request.invalid", [])
+        assert all(it in result.error_message for it in ["'mine'", *words]), result.error_message
+    assert await service.describe(request.coordination_id) is None
+
+
+class Logged(MemoryStore):
+    async def execute_operation(self, request):
+        return await super().execute_operation(request)
+
+
+KEY_VALUE_STORES = {
+    "memory": lambda folder: MemoryStore(),
+    "files": lambda folder: FileStore(folder / "files"),
+    "staged": lambda folder: DictStore(folder / "staging.db"),
+    "subclass": lambda folder: Logged(),
+}
+UNREAD = [
+    ({"type": "put", "value": "bob", "exists": False}, "'exists'"),
+    ({"type": "delete", "value": "bob"}, "'value'"),
+    ({"type": "put", "value": "bob", "access": "read"}, "remove 'access'"),
+    ({"type": "put", "value": "bob", "expected_version": 0}, "'expected_version'"),
+    ({"type": "put", "value": "bob", "vlaue": 1}, "did you mean 'value'?"),
+]
+
+
+@pytest.mark.parametrize("kind", [TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTUAL])
+@pytest.mark.parametrize("name", KEY_VALUE_STORES)
+async def test_a_field_that_a_store_does_not_read_is_rejected(make_service, tmp_path, name, kind):
+    seats, is_saga = KEY_VALUE_STORES[name](tmp_path), kind in (SAGA, CHOREOGRAPHY)
+    base = {"store": "m", "key": "k", **({"compensation": None} if is_saga else {})}
+    booking = {**base, "type": "put", "value": "ann", "metadata": {"by": 7}, "exists": None}
+    async with make_service({"m": seats}) as service:
+        assert await service.coordinate_transaction(request_of(kind, booking))
+        booked = await seats.get("k")
+        for fields, text in UNREAD[: 3 if name == "subclass" else None]:
+            undone = [{**booking, "compensation": {"key": "k", **fields}}] if is_saga else []
+            for operation in [{**base, **fields}, *undone]:
+                result = await service.coordinate_transaction(request_of(kind, operation))
+                assert result.code == "request.invalid" and text in result.error_message
+        assert await seats.get("k") == booked
+        extended = await service.coordinate_transaction(request_of(kind, {**booking, "by": 7}))
+        assert extended.success is (name == "subclass")
+
+
+async def test_a_step_function_takes_only_its_parameters_and_metadata(make_service):
+    shop = Participant("shop")
+
+    @shop.step
+    def pay(amount: int = 0) -> None: ...
+
+    async with make_service({"shop": shop}) as service:
+        for field, is_valid in (("amount", True), ("metadata", True), ("amuont", False)):
+            request = request_of(EVENTUAL, {"store": "shop", "type": "pay", field: 5})
+            assert (await service.coordinate_transaction(request)).success is is_valid
+
+
+async def test_only_a_run_that_is_older_than_the_checks_may_drop_a_field(tmp_path):
+    @durable.workflow
+    async def book() -> None:
+        await durable.receive("go")
+        async with durable.transaction() as tx:
+            tx.add("m", "put", key="k", value=1, note="free")
+
+    def service():
+        return CoordinationService({"m": MemoryStore()}, journal=journal, workflows=[book])
+
+    journal = tmp_path / "journal.db"
+    async with service() as earlier:
+        await earlier.start_workflow(book, id="old")
+    with closing(sqlite3.connect(journal, isolation_level=None)) as tables:
+        tables.execute("DELETE FROM journal_meta WHERE key LIKE 'known %'")
+    async with service() as later:
+        new = await later.start_workflow(book, id="new")
+        for id in ("old", "new"):
+            await later.send(id, "go")
+        await later.get_workflow("old").result()
+        with pytest.raises(UnanimityError, match="'note'"):
+            await new.result()
+
+
+async def test_an_outbox_rejects_a_field_when_it_is_written_and_never_later(make_service, tmp_path):
+    def write(id):
+        put = {"store": "m", "type": "put", "key": "k", "value": 1, "note": "free"}
+        return rows.outbox(connection, CoordinationRequest(id, TWO_PHASE, ["m"], [put]))
+
+    rows = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
+    async with make_service({"rows": rows}):
+        pass
+    with closing(sqlite3.connect(tmp_path / "rows.db", check_same_thread=False)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        await write("old")
+        connection.commit()
+        async with make_service({"rows": rows, "m": MemoryStore()}) as service:
+            assert await service.wait_for("old")
+            with pytest.raises(InvalidRequest, match="'note'"):
+                await write("new")
 
 
 async def test_the_fields_of_add_cannot_name_another_store(service):
@@ -321,10 +409,7 @@ async def test_a_step_with_nothing_to_undo_is_not_undone(service, store, kind):
         (CHOREOGRAPHY, {"compensation": {"type": "undo", "store": "m"}}, "store 'm'"),
         (CHOREOGRAPHY, {"depends_on": ["second"]}, "'depends_on'"),
         (CHOREOGRAPHY, {"compensation": "undo"}, "'compensation'"),
-        pytest.param(
-            *(CHOREOGRAPHY, {"pivot": True}, "'pivot'"),
-            marks=pytest.mark.filterwarnings("ignore:SAGA_CHOREOGRAPHY ignores"),
-        ),
+        (CHOREOGRAPHY, {"pivot": True}, "'pivot'"),
     ],
 )
 async def test_a_field_that_would_give_a_wrong_result_is_rejected(
@@ -336,6 +421,12 @@ async def test_a_field_that_would_give_a_wrong_result_is_rejected(
     assert text in result.error_message
     with pytest.raises(InvalidRequest, match=text):
         await service.explain(request)
+
+
+async def test_a_choreographed_saga_cannot_end_with_a_pivot_that_is_final(service, store):
+    request = request_of(CHOREOGRAPHY, {}, {"pivot": True, "compensation": None})
+    result = await service.coordinate_transaction(request)
+    assert (result.code, store.calls) == ("request.invalid", [])
 
 
 async def test_a_request_that_the_journal_has_is_not_rejected(make_service):
@@ -391,6 +482,7 @@ async def test_each_event_expects_the_version_before_the_request_or_before_itsel
         (7, True),
     ],
 )
+@pytest.mark.filterwarnings("ignore:a store returned")
 async def test_a_failure_status_of_a_projection_is_no_success(service, store, answer, is_applied):
     answers = []
 
@@ -409,13 +501,57 @@ async def test_a_failure_status_of_a_projection_is_no_success(service, store, an
     await until(outcome)
 
 
-async def test_a_bare_false_counts_as_applied_with_one_warning(service, store):
+async def test_a_bare_false_parks_the_projection_without_a_retry(service, store):
     store.applied = False
-    with pytest.warns(RuntimeWarning, match="returned False") as caught:
-        for _ in range(2):
-            result = await service.coordinate_transaction(request_of(EVENTS, {"stream": "s"}))
-            assert result.final_state.value == "committed"
-    assert len(caught) == 1
+    await service.coordinate_transaction(request_of(EVENTS, {"stream": "s"}))
+    await until(service.dead_letters)
+    [letter] = await service.dead_letters()
+    assert letter.attempts == 1
+
+
+CURSOR = sqlite3.connect(":memory:").execute("SELECT 1")
+CURSOR.connection.close()
+OBJECTS = [None, True, 0, CURSOR, object(), {"cursor": CURSOR}, SimpleNamespace(status=204)]
+FAILURES = [
+    SimpleNamespace(ok=False, raw=CURSOR),
+    OperationResult("a", "FAILED"),
+    ValueError("declined"),
+]
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY, EVENTUAL])
+@pytest.mark.parametrize("form", ["method", "operation", "step"])
+async def test_a_result_that_nothing_reads_fails_only_if_it_says_so(make_service, kind, form):
+    calls, own = [], Store() if form == "method" else Participant("a")
+
+    async def respond(_=None):
+        calls.append(answer)
+        return answer if len(calls) == 1 else OperationResult("a", "SUCCESS")
+
+    async def succeed(_=None):
+        return OperationResult("a", "SUCCESS")
+
+    async def do():
+        return await act()
+
+    async def undo():
+        return await respond()
+
+    act = respond if kind is EVENTUAL else succeed
+    if form == "method":
+        own.execute_operation, own.compensate_operation = act, respond
+    elif form == "operation":
+        own.operation("do")(act).compensation(respond)
+    else:
+        own.step(do).compensation(undo)
+    failures = [*FAILURES, *([False, "FAILED", {"status": "FAILED"}] if form == "method" else [])]
+    steps = [{}] if kind is EVENTUAL else [{}, {"store": "b", "fails": True}]
+    async with make_service({"a": own, "b": Store()}) as service:
+        for number, answer in enumerate([*OBJECTS, *failures]):
+            calls.clear()
+            result = await service.coordinate_transaction(request_of(kind, *steps))
+            assert result.final_state.value == ("committed" if kind is EVENTUAL else "aborted")
+            assert len(calls) == (1 if number < len(OBJECTS) else 2), answer
 
 
 @pytest.mark.parametrize(
@@ -423,7 +559,10 @@ async def test_a_bare_false_counts_as_applied_with_one_warning(service, store):
     [
         *((it, None, False) for it in ("REJECTED", {"accepted": False}, (False, "no leader"))),
         (SimpleNamespace(success=False), None, False),
-        *((it, None, True) for it in (17, "OK", {"accepted": True}, (True, None))),
+        *((it, {"decision": "ABORT"}, False) for it in ("ABORT", {"recorded": False}, 1)),
+        *((it, {"decision": "COMMIT"}, True) for it in (17, "OK", {"accepted": True}, None)),
+        ("OK", None, False),
+        (True, None, True),
         (False, SimpleNamespace(decision="COMMIT"), True),
     ],
 )

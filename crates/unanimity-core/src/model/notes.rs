@@ -89,6 +89,13 @@ pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 /// Both are ignored when a repeated request is compared.
 pub(crate) const DERIVED_VERSION_KEY: &str = "unanimity.derived_version";
 
+/// The `metadata` key that marks a saga whose references to results are resolved for every store.
+/// In a saga of version 0.5.0 or earlier, they are data for a store that is written in Python.
+pub const REFERENCES_KEY: &str = "unanimity.references";
+
+/// The `metadata` key for the [`crate::protocol::store_identity`] of a saga's stores, by name.
+pub const STORES_KEY: &str = "unanimity.stores";
+
 /// The `metadata` key that marks a saga whose pivot is compensated by its store.
 pub const REVERSIBLE_PIVOT_KEY: &str = "unanimity.reversible_pivot";
 
@@ -111,11 +118,19 @@ pub(crate) fn is_internal_key(key: &str) -> bool {
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
         || key == TIME_PARAMETER_KEY
         || key == MESSAGES_KEY
-        || key == REVERSIBLE_PIVOT_KEY
+        || [REVERSIBLE_PIVOT_KEY, REFERENCES_KEY, STORES_KEY].contains(&key)
         || key == UNDOABLE_KEY
 }
 
 impl CoordinationRequest {
+    /// Sets or removes an entry of the metadata.
+    pub fn set_note(&mut self, key: &str, value: Option<Value>) {
+        if let Value::Map(notes) = &mut self.metadata {
+            notes.retain(|(name, _)| name != key);
+            notes.extend(value.map(|value| (key.into(), value)));
+        }
+    }
+
     /// The index in [`Self::stores`] of the last resource, whose row is the decision.
     pub fn last_resource(&self) -> Option<usize> {
         let name = self.metadata.get(LAST_RESOURCE_KEY)?.as_text()?;

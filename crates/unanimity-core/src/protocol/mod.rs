@@ -82,6 +82,7 @@ pub mod snapshot;
 pub mod startup;
 pub mod stepping_aside;
 mod steps;
+pub mod store_identity;
 pub mod stored;
 pub mod table;
 pub mod token_floor;

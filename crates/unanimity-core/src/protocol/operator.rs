@@ -69,6 +69,11 @@ pub enum Rejection {
     )]
     Undecided,
     #[error(
+        "a consensus service may already have decided to commit it; start a service with this \
+         journal, which finishes it as decided, and aborts an undecided transaction"
+    )]
+    ConsensusDecides,
+    #[error(
         "its last resource '{0}' records the outcome in the table unanimity_decisions; start a \
          service with this journal and that store to finish the coordination. If the store is \
          lost, call service.resolve() on that service"
@@ -144,6 +149,28 @@ pub fn decide(
         CoordinationType::SagaChoreography => return Err(Rejection::Choreographed),
     };
     if records.is_empty() { Err(Rejection::NotWaiting) } else { Ok(Action::Record(records)) }
+}
+
+/// Whether the owner may have proposed a commit that the journal lacks. If it had a consensus
+/// service, only a process that asks that service may then decide.
+pub fn may_have_proposed(stored: &StoredCoordination) -> bool {
+    let request = &stored.request;
+    if stored.decision.is_some() || stored.completed_at.is_some() || request.is_workflow_run() {
+        return false;
+    }
+    if request.kind != CoordinationType::SagaOrchestration {
+        return request.kind == CoordinationType::TwoPhaseCommit
+            && request.last_resource().is_none();
+    }
+    let Ok(plan) = saga::steps_of(&request.operations, |_| true) else { return true };
+    let state = |step: usize| stored.steps.get(step).map_or(StepState::Pending, |it| it.state);
+    // A step starts only when the results that it depends on are durable.
+    let may_be_done = |(index, step): (usize, &saga::Step)| {
+        !matches!(state(index), StepState::Failed | StepState::Parked)
+            && step.depends_on.iter().all(|it| state(*it) == StepState::Completed)
+    };
+    let has_pivot = plan.iter().any(|step| step.is_pivot);
+    plan.iter().enumerate().filter(|(_, step)| step.is_pivot || !has_pivot).all(may_be_done)
 }
 
 /// The record that aborts a coordination whose owner may be alive, if there is one. Only a

@@ -60,7 +60,7 @@ pub mod markers;
 pub mod outbox;
 #[doc(hidden)]
 pub mod parameters;
-mod result_reference;
+pub mod result_reference;
 #[doc(hidden)]
 pub mod sql;
 pub mod workflows;
@@ -448,6 +448,12 @@ pub trait Participant: Send + Sync {
     /// When the store's own tables or files were created, which is the earliest time that it can
     /// have prepared anything. `None` if unknown. Called after [`Participant::attach`].
     fn created_at(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Where the store keeps its data, if [`Participant::created_at`] does not tell that: its
+    /// collection or its key prefix, for example. Only compared for equality.
+    fn place(&self) -> Option<&str> {
         None
     }
 

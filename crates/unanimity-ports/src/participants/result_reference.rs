@@ -8,11 +8,19 @@
 //! Invariant: a reference that cannot be resolved is an error, which lists the available names.
 
 use crate::model::key::RESULT_REFERENCE as REFERENCE;
+use crate::model::notes::REFERENCES_KEY;
+use crate::model::operation::Operation;
+use crate::model::step::Work;
 use crate::model::value::{Entry, Typed, Value};
+use crate::protocol::fields::references::{is_reference, is_resolved};
+
+use super::ExecuteCall;
+use super::barrier::describe_work;
 
 const PATH: &str = "path";
 /// The entries of an operation that may contain references.
-const ENTRIES: [&str; 5] = ["key", "value", "exists", "parameters", "expect_rows"];
+const ENTRIES: [&str; 7] =
+    ["key", "value", "exists", "parameters", "many", "expect_rows", "ttl_seconds"];
 /// The maximum number of names that an error lists.
 const LISTED_MAX: usize = 10;
 
@@ -23,17 +31,63 @@ pub(super) fn has_any(value: &Value) -> bool {
             entries.iter().any(|(name, value)| name == REFERENCE || has_any(value))
         }
         Value::List(values) => values.iter().any(has_any),
+        Value::Typed(typed) => has_any(&typed.value),
         _ => false,
     }
 }
 
 /// Returns the body of an operation with its references resolved.
 pub(super) fn resolve_operation(body: &Value, results: &[(&str, &Value)]) -> Result<Value, String> {
+    let replace = |map: &Value, entries: &[Entry]| {
+        map.get(REFERENCE).map(|operation| follow(entries, operation, results).cloned())
+    };
+    resolve_entries(body, |name| ENTRIES.contains(&name), &replace)
+}
+
+/// The operation of a call for a store that does not resolve references itself, or `None` if it has
+/// none. If the step's own result is unknown, its compensation gets null for it.
+pub fn resolve_call(call: &ExecuteCall, is_built_in: bool) -> Result<Option<Value>, String> {
+    let Operation { id, body, .. } = call.operation();
+    if call.request.metadata.get(REFERENCES_KEY).is_none() || !has_any(body) {
+        return Ok(None);
+    }
+    let results: Vec<(&str, &Value)> = call.results().collect();
+    let lacks_own = results.iter().all(|(known, _)| known != id);
+    let replace = |map: &Value, entries: &[Entry]| {
+        let operation = map.get(REFERENCE).filter(|_| is_reference(map))?;
+        let is_unknown = lacks_own && operation.as_text() == Some(id);
+        Some(if is_unknown {
+            Ok(Value::Null)
+        } else {
+            follow(entries, operation, &results).cloned()
+        })
+    };
+    let resolve = |body: &Value| {
+        resolve_entries(body, |name| is_resolved(name, is_built_in), &replace)
+            .map_err(|what| format!("{} {what}", describe_work(call)))
+    };
+    let mut resolved = resolve(body)?;
+    if let (Work::Compensate, Value::Map(entries)) = (call.work, &mut resolved)
+        && let Some((_, undoing)) = entries.iter_mut().find(|(name, _)| name == "compensation")
+    {
+        *undoing = resolve(undoing)?;
+    }
+    Ok(Some(resolved))
+}
+
+/// Returns what a map stands for, if it is a reference.
+type Replace<'a> = dyn Fn(&Value, &[Entry]) -> Option<Result<Value, String>> + 'a;
+
+fn resolve_entries(
+    body: &Value,
+    is_selected: impl Fn(&str) -> bool,
+    replace: &Replace<'_>,
+) -> Result<Value, String> {
     let Value::Map(entries) = body else { return Ok(body.clone()) };
     let mut resolved = Vec::with_capacity(entries.len());
     for (name, value) in entries {
-        let value = if ENTRIES.contains(&name.as_str()) {
-            resolve(value, results).map_err(|what| format!("has a '{name}' that {what}"))?
+        let value = if is_selected(name) {
+            resolve(value, replace).map_err(|what| format!("has a '{name}' that {what}"))?
         } else {
             value.clone()
         };
@@ -42,23 +96,20 @@ pub(super) fn resolve_operation(body: &Value, results: &[(&str, &Value)]) -> Res
     Ok(Value::Map(resolved))
 }
 
-fn resolve(value: &Value, results: &[(&str, &Value)]) -> Result<Value, String> {
+fn resolve(value: &Value, replace: &Replace<'_>) -> Result<Value, String> {
     match value {
-        Value::Map(entries) => match value.get(REFERENCE) {
-            Some(operation) => follow(entries, operation, results).cloned(),
-            None => {
-                let resolve_entry =
-                    |(name, value): &Entry| Ok((name.clone(), resolve(value, results)?));
-                Ok(Value::Map(entries.iter().map(resolve_entry).collect::<Result<_, String>>()?))
-            }
-        },
+        Value::Map(entries) => replace(value, entries).unwrap_or_else(|| {
+            let resolve_entry =
+                |(name, value): &Entry| Ok((name.clone(), resolve(value, replace)?));
+            Ok(Value::Map(entries.iter().map(resolve_entry).collect::<Result<_, String>>()?))
+        }),
         Value::List(values) => {
             let resolved: Result<_, String> =
-                values.iter().map(|value| resolve(value, results)).collect();
+                values.iter().map(|value| resolve(value, replace)).collect();
             Ok(Value::List(resolved?))
         }
         Value::Typed(typed) => {
-            let value = resolve(&typed.value, results)?;
+            let value = resolve(&typed.value, replace)?;
             Ok(Typed { tag: typed.tag.clone(), value }.into())
         }
         other => Ok(other.clone()),

@@ -1,10 +1,9 @@
 //! Validates the values returned by methods of user objects.
 //!
 //! Invariant: a value with an unexpected type or status is treated as an unknown outcome, never as
-//! success. The message names the object, the method and the value.
+//! success, unless nothing reads it. The message names the object, the method and the value.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyString};
@@ -123,28 +122,9 @@ pub(crate) fn acknowledgement_of(
 }
 
 static IS_FAILURE: Class = Class::new("unanimity._stores.answers", "is_failure");
-static IS_REJECTION: Class = Class::new("unanimity._stores.answers", "is_rejection");
+static STATES_FAILURE: Class = Class::new("unanimity._stores.answers", "states_failure");
+static IS_SUCCESS: Class = Class::new("unanimity._stores.answers", "is_plain_success");
 static DECISION_IN: Class = Class::new("unanimity._stores.answers", "decision_in");
-static WARN_OF_FALSE: Class = Class::new("unanimity._stores.answers", "warn_of_false");
-
-/// Converts the return value of `apply_event`. Stores return False for an event that they skip.
-pub(crate) fn applied_of(
-    answer: &Bound<'_, PyAny>,
-    has_warned: &AtomicBool,
-    origin: impl Fn() -> String,
-) -> StepAnswer {
-    let is_false = answer.cast::<PyBool>().is_ok_and(|truth| !truth.is_true());
-    if is_false && !has_warned.swap(true, Ordering::Relaxed) {
-        drop(WARN_OF_FALSE.get(answer.py()).and_then(|warn| warn.call1((origin(),))));
-    }
-    done_of(answer, origin)
-}
-
-/// Whether a consensus service has accepted a proposal. If not, it is asked for the decision.
-pub(crate) fn is_accepted(answer: &Bound<'_, PyAny>) -> bool {
-    let by_truth = || answer.is_truthy().unwrap_or(false) && !passes(&IS_REJECTION, answer);
-    answer.extract::<bool>().unwrap_or_else(|_| by_truth())
-}
 
 /// Converts the return value of a method that should return nothing. If it returns a result with a
 /// status, that status is honoured.
@@ -168,7 +148,8 @@ pub(crate) fn done_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
         .or_else(|_| answer.get_item("retryable"))
         .and_then(|may| may.is_truthy())
         .is_ok_and(|may| !may);
-    if is_final {
+    // A store may return False for an event that it has applied before, so a retry could repeat it.
+    if is_final || answer.is_instance_of::<PyBool>() {
         StepAnswer::Failed { message, retryable: false }
     } else {
         StepAnswer::Unknown { message }
@@ -178,11 +159,13 @@ pub(crate) fn done_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
 /// Converts the result of a step. Also returns any exit exception (such as Ctrl-C) that was raised
 /// while reading it.
 ///
-/// If the result cannot be stored, the outcome is unknown. The step probably had an effect, so
-/// neither "done" without a result nor "no effect" would be correct.
+/// If a result that `is_needed` cannot be stored, the outcome is unknown. The step probably had an
+/// effect, so neither "done" without a result nor "no effect" would be correct. Any other work has
+/// succeeded unless it states a failure.
 pub(crate) fn step_answer_of(
     answer: &Bound<'_, PyAny>,
     work: Work,
+    is_needed: bool,
     origin: impl Fn() -> String,
 ) -> (StepAnswer, Option<PyErr>) {
     let py = answer.py();
@@ -196,8 +179,12 @@ pub(crate) fn step_answer_of(
         }
         Some("SUCCESS") => {
             let result = answer.getattr(intern!(py, "result"));
-            match to_value(&result.unwrap_or_else(|_| py.None().into_bound(py))) {
+            let result = result.unwrap_or_else(|_| py.None().into_bound(py));
+            match to_value(&result) {
                 Ok(result) => StepAnswer::Done { result },
+                Err(mut bad) if !is_needed && !passes(&STATES_FAILURE, &result) => {
+                    return (StepAnswer::Done { result: Value::Null }, bad.raised.take());
+                }
                 Err(mut bad) => {
                     let raised = bad.raised.take();
                     let words = bad.describe("result");
@@ -218,6 +205,7 @@ pub(crate) fn step_answer_of(
             let retryable = retryable.and_then(|may| may.is_truthy()).unwrap_or(true);
             StepAnswer::Failed { message, retryable }
         }
+        _ if !is_needed && passes(&IS_SUCCESS, answer) => StepAnswer::Done { result: Value::Null },
         _ => {
             let expected = "return an OperationResult whose status is \"SUCCESS\" or \"FAILED\"";
             StepAnswer::Unknown { message: unexpected(answer, &origin(), expected) }

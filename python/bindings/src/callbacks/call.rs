@@ -12,21 +12,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList, PyTuple};
+use pyo3::types::{PyBool, PyDict, PyList, PyTuple};
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::sync::lock;
 use unanimity::consensus::{Proposal, Verdict};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
-use unanimity::model::request::CoordinationRequest;
+use unanimity::model::request::{CoordinationRequest, CoordinationType};
 use unanimity::model::step::{StepAnswer, TransientCause, Work};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::value::Value;
 use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, PrepareCall};
 
 use crate::callbacks::answers::{
-    acknowledgement_of, applied_of, ids_of, is_accepted, step_answer_of, verdict_of, vote_of,
+    acknowledgement_of, done_of, ids_of, step_answer_of, verdict_of, vote_of,
 };
 use crate::callbacks::prepare_health::PrepareHealth;
 use crate::errors;
@@ -79,7 +79,8 @@ impl Caller {
 /// Describes how to build the call's arguments on the loop's thread.
 pub(crate) enum Argument {
     Prepare(Box<PrepareCall>),
-    Execute(Box<ExecuteCall>),
+    /// With its operation, if that has references, which are resolved.
+    Execute(Box<(ExecuteCall, Option<Value>)>),
     Event(Arc<StreamEvent>),
     Id(CoordinationId),
     Nothing,
@@ -107,7 +108,8 @@ pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Bound<'_, PyAny>, String>) + Se
 pub(crate) enum CallReply {
     Vote(Reply<Vote>),
     Acknowledgement(Decision, Reply<Acknowledgement>),
-    Step(Work, Reply<StepAnswer>),
+    /// With whether later steps may read the result.
+    Step(Work, bool, Reply<StepAnswer>),
     /// For a method that returns nothing.
     Applied(Reply<StepAnswer>),
     List(Reply<Result<Vec<CoordinationId>, ParticipantError>>),
@@ -157,8 +159,6 @@ pub(crate) struct Method {
     pub(crate) name: &'static str,
     /// Used only for `prepare_transaction`.
     pub(crate) health: PrepareHealth,
-    /// Whether a questionable result has been reported.
-    has_warned: AtomicBool,
 }
 
 impl Method {
@@ -171,8 +171,7 @@ impl Method {
         name: &'static str,
     ) -> Arc<Self> {
         let (bridge, owner) = (Arc::clone(bridge), owner.to_owned());
-        let (health, has_warned) = (PrepareHealth::default(), AtomicBool::new(false));
-        Arc::new(Self { bridge, callable, is_async, owner, name, health, has_warned })
+        Arc::new(Self { bridge, callable, is_async, owner, name, health: PrepareHealth::default() })
     }
 
     /// Looks up the bound method with this name, and whether calling it returns a coroutine.
@@ -308,7 +307,10 @@ impl Argument {
     fn about(&self) -> About {
         match self {
             Self::Prepare(call) => About::Coordination(call.id().clone()),
-            Self::Execute(call) => About::Step(Arc::clone(&call.request), call.step, call.attempt),
+            Self::Execute(call) => {
+                let (call, _) = &**call;
+                About::Step(Arc::clone(&call.request), call.step, call.attempt)
+            }
             Self::Event(event) => About::Coordination(event.coordination.clone()),
             Self::Id(id) | Self::Proposal { id, .. } => About::Coordination(id.clone()),
             Self::Traced(inner) => inner.1.about(),
@@ -344,7 +346,9 @@ impl Argument {
             Self::Prepare(call) => {
                 (prepare_request(py, &call, attachment, trace)?,).into_pyobject(py)?
             }
-            Self::Execute(call) => (operation_request(py, &call, trace)?,).into_pyobject(py)?,
+            Self::Execute(call) => {
+                (operation_request(py, &call.0, call.1.as_ref(), trace)?,).into_pyobject(py)?
+            }
             Self::Traced(inner) => return inner.1.make(py, attachment, trace),
             Self::Event(event) => (streams::event(py, &event)?,).into_pyobject(py)?,
             Self::Id(id) => (id.as_str(),).into_pyobject(py)?,
@@ -404,10 +408,15 @@ fn operation_of(py: Python<'_>, call: &ExecuteCall) -> PyResult<Py<PyAny>> {
 fn operation_request<'py>(
     py: Python<'py>,
     call: &ExecuteCall,
+    resolved: Option<&Value>,
     trace: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     static CLASS: Class = Class::new("unanimity._stores", "OperationRequest");
-    let (operation, body) = (call.operation(), operation_of(py, call)?);
+    let (operation, given) = (call.operation(), operation_of(py, call)?);
+    let body = match resolved {
+        Some(resolved) => object_of(py, resolved, OnMissingClass::Error)?,
+        None => given.clone_ref(py),
+    };
     let earlier = EarlierResults(ExecuteCall { attachment: None, ..call.clone() });
     let context = if call.results().nth(EAGER_RESULTS_MAX).is_some() {
         earlier.into_pyobject(py)?.into_any()
@@ -416,10 +425,22 @@ fn operation_request<'py>(
     };
     let (id, timeout) = (call.id().as_str(), call.timeout.as_secs_f64());
     let (class, operation) = (CLASS.get(py)?, operation.id.as_str());
-    match trace {
+    let request = match trace {
         None => class.call1((id, operation, body, call.attempt, context, timeout)),
         Some(trace) => class.call1((id, operation, body, call.attempt, context, timeout, trace)),
+    }?;
+    if resolved.is_some() {
+        request.setattr("_with_references", given)?;
     }
+    if !is_result_needed(call) {
+        request.setattr(crate::once::intern!(py, "_needs_result"), false)?;
+    }
+    Ok(request)
+}
+
+/// Whether later steps may read the result of a call.
+pub(super) fn is_result_needed(call: &ExecuteCall) -> bool {
+    call.work == Work::Execute && call.request.kind != CoordinationType::EventualConsistency
 }
 
 /// The maximum number of earlier step results that are eagerly converted to a dict.
@@ -480,17 +501,16 @@ impl PendingCall {
             CallReply::Acknowledgement(decision, reply) => {
                 reply.send(acknowledgement_of(answer, decision, origin));
             }
-            CallReply::Step(work, reply) => {
-                let (answer, exit_exception) = step_answer_of(answer, work, origin);
+            CallReply::Step(work, is_needed, reply) => {
+                let (answer, exit_exception) = step_answer_of(answer, work, is_needed, origin);
                 reply.send(answer);
                 return exit_exception.map_or(Ok(()), Err);
             }
-            CallReply::Applied(reply) => {
-                reply.send(applied_of(answer, &self.method.has_warned, origin));
-            }
+            CallReply::Applied(reply) => reply.send(done_of(answer, origin)),
             CallReply::List(reply) => reply.send(ids_of(answer, &origin())),
             CallReply::Proposal(reply) => {
-                let taken = is_accepted(answer);
+                // After any other response, the service is asked for the stored decision.
+                let taken = answer.cast::<PyBool>().is_ok_and(PyBoolMethods::is_true);
                 reply.send(if taken { Proposal::Taken } else { Proposal::NotTaken });
             }
             CallReply::Verdict(reply) => reply.send(verdict_of(answer)),
@@ -548,7 +568,7 @@ impl PendingCall {
             // An earlier attempt may have failed for another reason, and its step may be done.
             // A step that was only cancelled has no traceback.
             let is_step =
-                matches!(self.reply, CallReply::Step(Work::Execute, _)) && !traceback.is_empty();
+                matches!(self.reply, CallReply::Step(Work::Execute, ..)) && !traceback.is_empty();
             if is_step || cause.is_none() {
                 let earlier = cause.replace(error.clone().unbind());
                 // Dropping an exception may run Python code, which must not hold the lock.
@@ -567,11 +587,11 @@ impl PendingCall {
             } else {
                 Acknowledgement::Unknown { message }
             }),
-            CallReply::Step(_, reply) if !traceback.is_empty() => {
+            CallReply::Step(.., reply) if !traceback.is_empty() => {
                 let raised = (failure_of(error, message), traceback.into());
                 reply.send(StepAnswer::Raised(Box::new(raised)));
             }
-            CallReply::Step(_, reply) | CallReply::Applied(reply) => {
+            CallReply::Step(.., reply) | CallReply::Applied(reply) => {
                 reply.send(failure_of(error, message));
             }
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),

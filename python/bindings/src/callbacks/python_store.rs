@@ -16,6 +16,7 @@ use unanimity::model::step::{StepAnswer, Work};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::observe;
+use unanimity::participants::result_reference::resolve_call;
 use unanimity::participants::workflows::WorkflowWorker;
 use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
@@ -24,7 +25,9 @@ use unanimity::participants::{
 use unanimity::protocol::token_floor::TokenFloor;
 
 use crate::callbacks::answers::done_of;
-use crate::callbacks::call::{Argument, CallReply, MakeArguments, Method, ReplyFn};
+use crate::callbacks::call::{
+    Argument, CallReply, MakeArguments, Method, ReplyFn, is_result_needed,
+};
 use crate::observe::traces::{TracedCall, Traces};
 use crate::threading::bridge::Shared;
 use crate::workflows::PythonWorker;
@@ -33,6 +36,7 @@ use crate::workflows::PythonWorker;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Adapts a user's object as a participant.
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(crate) struct PythonStore {
     name: String,
     traces: Option<Arc<Traces>>,
@@ -58,6 +62,9 @@ pub(crate) struct PythonStore {
     /// Whether it overrides methods of a durable native store.
     is_native_subclass: bool,
     needs_type: bool,
+    /// Whether the package's code interprets its operations.
+    is_built_in: bool,
+    place: Option<String>,
     /// Set if the store stands for a workflow.
     worker: Option<PythonWorker>,
 }
@@ -99,6 +106,8 @@ impl PythonStore {
             numbers_operations: adapter.getattr("numbers_operations")?.extract()?,
             is_native_subclass: adapter.getattr("is_native_subclass")?.extract()?,
             needs_type: adapter.getattr("needs_type")?.extract()?,
+            is_built_in: adapter.getattr("is_built_in")?.extract()?,
+            place: adapter.getattr("place")?.extract()?,
             worker: worker.map(|it| PythonWorker::adapt(bridge, it, &owner)).transpose()?,
             name,
         })
@@ -229,6 +238,10 @@ impl Participant for PythonStore {
         self.is_native_subclass.then_some(SUBCLASS_IDENTITY)
     }
 
+    fn place(&self) -> Option<&str> {
+        self.place.as_deref()
+    }
+
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let Some(method) = &self.prepare else {
             let reason = format!("store '{}' has no prepare_transaction()", self.name);
@@ -262,9 +275,14 @@ impl Participant for PythonStore {
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
         let (attachment, timeout) = (call.attachment.clone(), call.timeout);
         let operation = &request.operations[step].id;
-        let argument = Argument::Execute(Box::new(call));
+        let resolved = match resolve_call(&call, self.is_built_in) {
+            Ok(resolved) => resolved,
+            Err(message) => return reply.send(StepAnswer::Failed { message, retryable: false }),
+        };
+        let reply = CallReply::Step(work, is_result_needed(&call), reply);
+        let argument = Argument::Execute(Box::new((call, resolved)));
         let argument = self.traced(&request.id, work.into(), Some(operation), argument);
-        method.call_for(attachment, argument, timeout, CallReply::Step(work, reply));
+        method.call_for(attachment, argument, timeout, reply);
     }
 
     fn cancel(&self, id: &CoordinationId, operation: &str) {

@@ -542,10 +542,18 @@ impl Coordinator {
         Ok(late.map(|(store, reason)| (store.to_string(), reason)).collect())
     }
 
-    /// The creation time of each store that records one, in microseconds since the Unix epoch.
-    fn store_identities(&self, py: Python<'_>) -> PyResult<Vec<(String, i64)>> {
-        let all = self.engine.get(py)?.store_identities().into_iter();
-        Ok(all.map(|(store, at)| (store.to_string(), at.0)).collect())
+    /// The stores that a coordination cannot have used if it began at this time, in microseconds.
+    fn stores_newer_than(&self, py: Python<'_>, began_at: i64) -> PyResult<Vec<String>> {
+        let began_at = unanimity::model::time::Timestamp(began_at);
+        let all = self.engine.get(py)?.stores_newer_than(began_at).into_iter();
+        Ok(all.map(|store| store.to_string()).collect())
+    }
+
+    /// Completes the future with the journal's retention in seconds, or None if it has no limit.
+    fn retention(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        let seconds =
+            |py: Python<'_>, age: Option<Duration>| plain(py, age.map(|it| it.as_secs_f64()));
+        self.engine.ask(py, future, seconds, |engine, reply| engine.retention_of_journal(reply))
     }
 
     /// The paused stores, each with the operator's reason.

@@ -8,14 +8,21 @@ use unanimity::model::request::{CoordinationRequest, RequestParts};
 
 use crate::errors;
 use crate::values::budget::Budget;
+use crate::values::operations::fields_by_store;
 use crate::values::request::{Unreadable, request_parts};
 
-/// Raises `InvalidRequest` for a request that every service would reject.
+/// Raises `InvalidRequest` for a request that every service with these stores would reject. Returns
+/// whether a step refers to a result. Without `store_fields`, the fields are not checked.
 #[pyfunction]
-pub(crate) fn check_request(request: &Bound<'_, PyAny>) -> PyResult<()> {
+#[pyo3(signature = (request, store_fields=None))]
+pub(crate) fn check_request(
+    request: &Bound<'_, PyAny>,
+    store_fields: Option<&Bound<'_, PyAny>>,
+) -> PyResult<bool> {
     let parts = parts_of(request)?;
     let id = parts.id.to_string();
-    engine::admission::explain::check(parts).map_err(|would| {
+    let stores = store_fields.map(fields_by_store).transpose()?;
+    engine::admission::explain::check(parts, stores.as_ref()).map_err(|would| {
         let details = [("code", would.code), ("coordination_id", &id)];
         errors::exception(request.py(), "InvalidRequest", &would.message, &details)
     })

@@ -333,6 +333,12 @@ impl JournalReader {
         self.query_streams(py, |streams, reply| streams.last_position(reply))
     }
 
+    /// The journal's retention in seconds, or None if it has no limit.
+    fn retention(&self, py: Python<'_>) -> PyResult<Option<f64>> {
+        let age = wait_for(py, |reply| unanimity::engine::known::retention(&self.journal, reply))?;
+        Ok(age.map(|it| it.as_secs_f64()))
+    }
+
     /// The number of coordinations that finished more than `age` seconds ago. Unless `all` is set,
     /// counts only those whose steps no store remembers.
     fn count_ended(&self, py: Python<'_>, age: f64, all: bool) -> PyResult<u64> {

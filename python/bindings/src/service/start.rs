@@ -35,6 +35,7 @@ use crate::stores::store_lease::{SharedStore, StoreLease};
 use crate::threading::bridge::Shared;
 use crate::threading::runtime::Engine;
 use crate::threading::step_threads::StepThreads;
+use crate::values::operations::fields_by_store;
 
 /// The default for `lock_acquisition_timeout_seconds`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,7 +130,7 @@ pub(crate) fn start_engine(
     } else {
         default_bus_of(&location, &runtime)
     };
-    let ports = Ports {
+    let mut ports = Ports {
         journal,
         stores: arguments.stores,
         consensus,
@@ -142,8 +143,13 @@ pub(crate) fn start_engine(
         runtime,
     };
     let (reply, recovered) = reply::channel();
-    let engine = match engine::Coordinator::start(ports, reply) {
+    let began = unanimity::base::clock::now();
+    let registered = engine::known::register(&mut ports).map_err(EngineError::from);
+    let engine = match registered.and_then(|()| engine::Coordinator::start(ports, reply)) {
         Ok(coordinator) => {
+            if let Err(error) = coordinator.register_stores(began) {
+                tracing::warn!(%error, "could not note the identities of the stores");
+            }
             if let Some(cluster) = cluster {
                 cluster.listen(coordinator.partition_listener());
             }
@@ -233,6 +239,7 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
     runs.history_max.0 = number(config, "run_history_max")?.unwrap_or(runs.history_max.0);
     let service = number::<String>(config, "service_record")?;
     let service = service.map(|record| serde_json::from_str(&record)).transpose();
+    let store_fields = config.get_item("store_fields")?;
     Ok(Options {
         service: service.map_err(|error| errors::config(config.py(), error.to_string()))?,
         runs,
@@ -254,7 +261,9 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
             "retention_interval_seconds",
             default.retention_interval,
         )?,
-        announces_retention: number(config, "announces_retention")?.unwrap_or(true),
+        is_retention_configured: config.contains("finished_days")?,
+        is_command: number(config, "is_command")?.unwrap_or(false),
+        store_fields: store_fields.map(|it| fields_by_store(&it)).transpose()?.unwrap_or_default(),
         journal_values_max: number(config, "journal_values_max_bytes")?,
         starts_without_stores: number(config, "starts_without_stores")?.unwrap_or(false),
         closed_stores: number(config, "closed_stores")?.unwrap_or_default(),

@@ -1,5 +1,7 @@
 //! Lets Python read the keys and the fields of operations as the engine does.
 
+use std::collections::BTreeMap;
+
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -9,7 +11,8 @@ use unanimity::model::lock::ResourceId;
 use unanimity::model::operation::Operation;
 use unanimity::model::request::CoordinationType;
 use unanimity::model::value::Value;
-use unanimity::protocol::fields::{Field, NOT_STORED, Treatment, treatment};
+use unanimity::protocol::fields::stores::{FieldsByStore, StoreFields};
+use unanimity::protocol::fields::{Field, Treatment, treatment};
 use unanimity::protocol::lock_plan::for_each_lock;
 
 use super::convert::{BadValue, to_value, value_or};
@@ -66,23 +69,27 @@ fn without_content(operation: &Bound<'_, PyAny>, is_step: bool) -> Result<Value,
     Ok(Value::Map(entries))
 }
 
-/// A field, a coordination type, what becomes of the field, and the advice if it is ignored.
-type TreatmentRow = (&'static str, &'static str, &'static str, &'static str);
-
-/// What each coordination type does with each reserved field. The field "" stands for all others.
+/// Each reserved field and coordination type, with what becomes of the field.
 #[pyfunction]
-pub(crate) fn field_treatments() -> Vec<TreatmentRow> {
-    let mut rows = vec![("", CoordinationType::EventSourcing.as_str(), "ignored", NOT_STORED)];
-    for field in Field::ALL {
-        rows.extend(CoordinationType::ALL.map(|kind| {
-            let (word, advice) = match treatment(field, kind) {
-                Treatment::Honoured => ("honoured", ""),
-                Treatment::Passed => ("passed", ""),
-                Treatment::Ignored(advice) => ("ignored", advice),
-                Treatment::Rejected => ("rejected", ""),
-            };
-            (field.as_str(), kind.as_str(), word, advice)
-        }));
-    }
-    rows
+pub(crate) fn field_treatments() -> Vec<(&'static str, &'static str, &'static str)> {
+    let row = |field: Field, kind: CoordinationType| {
+        let word = match treatment(field, kind) {
+            Treatment::Honoured => "honoured",
+            Treatment::Passed => "passed",
+            Treatment::Harmless => "harmless",
+            Treatment::Rejected => "rejected",
+        };
+        (field.as_str(), kind.as_str(), word)
+    };
+    Field::ALL.into_iter().flat_map(|it| CoordinationType::ALL.map(|kind| row(it, kind))).collect()
+}
+
+/// Reads a dict of `_stores.operations.StoreFields`, by the names of their stores.
+pub(crate) fn fields_by_store(given: &Bound<'_, PyAny>) -> PyResult<FieldsByStore> {
+    type Declared = (BTreeMap<String, Vec<String>>, bool, bool);
+    let all = given.extract::<BTreeMap<String, Declared>>()?.into_iter();
+    let named = all.filter_map(|(name, (by_type, is_built_in, is_extended))| {
+        Some((StoreName::new(&name).ok()?, StoreFields { by_type, is_built_in, is_extended }))
+    });
+    Ok(named.collect())
 }

@@ -26,7 +26,7 @@ from ..._exceptions import ConfigError, ConsensusError, ServiceClosed
 from ..._observe.prometheus import EngineMetrics
 from ..._runtime.bridge import call_engine
 from ..._runtime.cleanup import run_to_completion
-from ..._runtime.overrides import warn_of_unused
+from ..._runtime.overrides import check_unused
 from ..._runtime.resource import AsyncResource
 from ..._stores.leases import close_after_services
 from . import IConsensusService
@@ -127,7 +127,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         hook = "override propose_coordination_decision() instead"
-        warn_of_unused(cls, RaftConsensusService, dict.fromkeys(_OF_INTERFACE, hook))
+        check_unused(cls, RaftConsensusService, dict.fromkeys(_OF_INTERFACE, hook))
 
     def __init__(
         self,

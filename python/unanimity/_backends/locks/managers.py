@@ -12,7 +12,7 @@ from typing import Any
 from ..._base.arguments import checked_count
 from ..._base.module_names import keep_module_name
 from ..._exceptions import ConfigError
-from ..._runtime.overrides import warn_of_unused
+from ..._runtime.overrides import check_unused
 from . import ActiveLock
 from .native import NativeLockManager, positive
 
@@ -115,7 +115,7 @@ class ZooKeeperLockManager(NativeLockManager):
         super().__init_subclass__(**options)
         unused = ("_check_lock_compatibility", "_are_locks_compatible", "_wait_for_lock")
         hooks = dict.fromkeys(unused, "override acquire_lock() instead")
-        warn_of_unused(cls, ZooKeeperLockManager, hooks)
+        check_unused(cls, ZooKeeperLockManager, hooks)
 
     def __init__(
         self,

@@ -129,9 +129,7 @@ class Transaction:
             **fields: The operation's other fields, such as `key` and `value`.
         """
         name = store if isinstance(store, str) else name_in(self._service.stores, store)
-        operation_id = self._add(name, type, fields)
-        self._service._field_check.check(self._request, only_last=True)
-        return operation_id
+        return self._add(name, type, fields)
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:
         if self._has_ended:

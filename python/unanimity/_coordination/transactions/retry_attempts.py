@@ -182,7 +182,7 @@ class Retry(Attempts):
         """Also find out whether the function's connection has uncommitted writes."""
         await super().read_earlier()
         if self.is_committed:
-            await Internals(self._service).note_repeat(self._next_id())
+            await Internals(self._service).check_repeat(self._next_id(), has_committed=True)
         else:
             await self._earlier.ask()
 

@@ -113,6 +113,7 @@ class ServiceClient:
     redrive = _remote(ServiceReader.redrive)
     resolve = _remote(ServiceReader.resolve)
     preview = _remote(ServiceReader.preview)
+    retention = _remote(ServiceReader.retention)
     count_ended = _remote(ServiceReader.count_ended)
     stream_version = _remote(ServiceReader.stream_version)
     last_event = _remote(ServiceReader.last_event)

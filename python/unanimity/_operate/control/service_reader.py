@@ -231,6 +231,10 @@ class ServiceReader:
             raise InvalidRequest(f"this service is not running the coordination {id}")
         return effects
 
+    def retention(self) -> float | None:
+        """Return the journal's retention in seconds, or None if it has no limit."""
+        return self._call_coordinator(Coordinator.retention)
+
     def count_ended(self, age: float, all: bool) -> int:
         """Count coordinations finished over `age` seconds ago; those with steps only if `all`."""
         return self._call_coordinator(Coordinator.count_ended, age, all)

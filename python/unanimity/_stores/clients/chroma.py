@@ -365,6 +365,9 @@ class ChromaStore(PointStore):
         left = [f"{_LOG} {where}. {_PURGE_HINT}"] if is_logged else []
         return [*left, f"{_INDEX} {where}. {_REBUILD_HINT}"] if keys else left
 
+    def _location(self) -> str:
+        return self._name
+
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._name}"
 

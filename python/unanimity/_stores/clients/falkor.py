@@ -196,6 +196,9 @@ class FalkorStore(StagedDuties):
         rows: list[list[Any]] = self.graph.ro_query(statement, plain_json(parameters)).result_set
         return rows
 
+    def _location(self) -> str:
+        return self._name
+
     def _keys_to_hold(self, operations: list[dict[str, Any]]) -> set[str]:
         return {str(operation["key"]) for operation in operations if "key" in operation}
 

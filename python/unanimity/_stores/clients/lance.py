@@ -392,6 +392,9 @@ class LanceStore(PointStore):
         """Purge even without keys, since old versions also hold rows that were deleted earlier."""
         return self._table.purge(reports_indexes=bool(keys))
 
+    def _location(self) -> str:
+        return self._table.name
+
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._table.name}"
 

@@ -501,6 +501,9 @@ class QdrantStore(PointStore):
                     connection.execute("VACUUM")
         return []
 
+    def _location(self) -> str:
+        return self._collection
+
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._collection}"
 

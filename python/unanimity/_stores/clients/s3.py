@@ -272,6 +272,9 @@ class S3Store(StagedStore):
             return _code_of(error)
         return None
 
+    def _location(self) -> str:
+        return f"{self._bucket}/{self._prefix}"
+
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._bucket}_{self._prefix}"
 

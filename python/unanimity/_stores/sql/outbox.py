@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from ..._base.formatting import normalized_level
-from ..._engine import values_to_json
+from ..._engine import REFERENCES_KEY, values_to_json
 from ..._exceptions import ConfigError
 from ..._runtime.trace_context import traced_metadata
 from ..._types import CoordinationRequest, CoordinationType
@@ -83,7 +83,7 @@ async def write_intent(
     """
     if not isinstance(request, CoordinationRequest):
         raise TypeError(f"request must be a CoordinationRequest, got {type(request).__name__}")
-    check_for_outbox(request)
+    notes = {REFERENCES_KEY: True} if check_for_outbox(request) else {}
     driver = connection_of(connection, "outbox")
     if driver.dialect not in dialects:
         raise TypeError(
@@ -103,7 +103,7 @@ async def write_intent(
         float(request.timeout_seconds),
         normalized_level(request.consistency_level),
         values_to_json(
-            traced_metadata(dict(request.metadata or {})), "metadata", for_jsonb=is_postgres
+            traced_metadata(dict(request.metadata or {}) | notes), "metadata", for_jsonb=is_postgres
         ),
     )
     insert = _POSTGRES_INSERT if is_postgres else _INSERT

@@ -12,40 +12,39 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..._engine import check_request
+from ..._engine import check_request, values_to_json
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationRequest, CoordinationType
 from .. import needs_type
+from ..fields import fields_by_store
 from ..leases import live_services
 from ..operations import types_of
 from ..step_functions import mistake_in_arguments
 
 
-def check_for_outbox(request: CoordinationRequest, known: Mapping[str, Any] | None = None) -> None:
+def check_for_outbox(request: CoordinationRequest, known: Mapping[str, Any] | None = None) -> bool:
     """Raise InvalidRequest for a request that no service could run.
 
     `known` maps names in the request to stores. It supplements the stores of this process's
-    services.
+    services. Returns whether a step refers to the result of another.
     """
-    # The outbox also accepts tuples, and writes them as lists.
-    operations, stores = request.operations, request.participating_stores
-    check_request(
-        replace(request, operations=_listed(operations), participating_stores=_listed(stores))
-    )
-    if CoordinationType(request.coordination_type) is CoordinationType.EVENT_SOURCING:
-        # An event is not addressed to a single store, and has different fields.
-        return
     here = dict(pair for one in live_services() for pair in one.stores.items())
     here.update(known or {})
-    for index, operation in enumerate(operations):
+    # The outbox also accepts tuples, and writes them as lists.
+    operations, stores = request.operations, request.participating_stores
+    listed = replace(request, operations=_listed(operations), participating_stores=_listed(stores))
+    has_references = check_request(listed, fields_by_store(here))
+    # An event is not addressed to a single store, and a result is not known yet.
+    is_event = CoordinationType(request.coordination_type) is CoordinationType.EVENT_SOURCING
+    for index, operation in enumerate(() if is_event else operations):
         store = here.get(operation["store"]) if isinstance(operation, dict) else None
+        if store is None or (has_references and '"$result":' in values_to_json(operation, "it")):
+            continue
         id = operation.get("operation_id") or f"{request.coordination_id}:{index}"
-        mistake = None if store is None else _mistake_in(store, {**operation, "operation_id": id})
-        if mistake is not None:
+        if (mistake := _mistake_in(store, {**operation, "operation_id": id})) is not None:
             message = f"the store '{operation['store']}' {mistake}"
             raise InvalidRequest(message, coordination_id=request.coordination_id)
-    for service in live_services():
-        service._field_check.check(request)
+    return has_references
 
 
 def _listed(values: Any) -> Any:

@@ -10,6 +10,7 @@ number of days, to handle late retries; a step's row is kept for longer than any
 from __future__ import annotations
 
 import json
+import secrets
 import threading
 import zlib
 from abc import ABC, abstractmethod
@@ -51,6 +52,8 @@ CREATE TABLE IF NOT EXISTS fences (resource TEXT, mode TEXT, token {large} NOT N
 
 # Rows of `fences` that record the identity of the store's data, and that of one transaction.
 _IDENTITY, _IDENTITY_OF = "unanimity.identity", "unanimity.identity/"
+# The row of `fences` that identifies the area itself.
+_NUMBER = "unanimity.area"
 _UNAPPLIED = "('prepared', 'committing')"
 
 # Gray's compatibility matrix of lock modes.
@@ -399,6 +402,19 @@ class Staging(ABC):
                 "ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token",
                 (_IDENTITY, identity),
             )
+
+    def number(self) -> int:
+        """Return the random number that tells this area from others. A copy has the same."""
+        select = "SELECT token FROM fences WHERE resource = ?"
+        if not (found := self._all(select, _NUMBER)):
+            with self._transaction() as connection:
+                connection.execute(
+                    "INSERT INTO fences (resource, mode, token) VALUES (?, 'agreed', ?) "
+                    "ON CONFLICT DO NOTHING",
+                    (_NUMBER, secrets.randbits(62)),
+                )
+            found = self._all(select, _NUMBER)
+        return int(found[0][0])
 
     def identity_for(self, transaction_id: str | None) -> int | None:
         """Return the identity to which a prepared transaction, or else new work, is bound."""

@@ -54,6 +54,7 @@ from .sqlite_area import FileStaging
 _Answer = TypeVar("_Answer")
 _LOG = logger("unanimity.stores")
 # The states in which an abort removes whatever the prepare has written to the store.
+_PLACE_SECONDS = 10
 _NOT_APPLIED = (None, "prepared", "held")
 
 
@@ -134,6 +135,20 @@ class StagedDuties(IStorageStore):
     def _other_identity(self, transaction_id: str) -> str | None:
         """Say if the store's data is no longer that for which a transaction was prepared."""
         return None
+
+    def _location(self) -> str:
+        """Name the collection, table, graph or prefix that has the store's data."""
+        return ""
+
+    async def _place_of_data(self) -> str | None:
+        """Identify the staging area and the location, unless the area is unavailable."""
+        try:
+            number = await asyncio.wait_for(in_thread(self._staging.number), _PLACE_SECONDS)
+        except Exception as error:
+            # The service starts all the same, and the calls of the store report the error.
+            _LOG.debug("store '%s' could not read its staging area: %r", self.store_name, error)
+            return None
+        return f"{number} {self._location()}"
 
     def _discard_begun(self, changes: list[Change]) -> None:
         """Remove what `_changes` has written to the store."""

@@ -333,7 +333,8 @@ def _checked_value(operation: dict[str, Any]) -> Any:
     # This can match only a key, because quotation marks inside strings are escaped.
     if '"$result":' in text:
         raise Refused(
-            "this store does not support $result; compute the value in a Python operation instead"
+            f"the value of {operation['key']} has the key '$result', which is reserved for "
+            "references to the results of a saga's steps; rename it"
         )
     return value
 

@@ -301,7 +301,7 @@ class Workflows:
             if not (is_repeated := await self._use_of(request) is IdUse.SAME_CALL):
                 raise
         if is_repeated:
-            await self.internals.note_repeat(run_id)
+            await self.internals.check_repeat(run_id, has_committed=False)
         return WorkflowRun(self, run_id)
 
     async def _use_of(self, request: CoordinationRequest) -> IdUse:

@@ -90,11 +90,13 @@ impl Route {
                     operations[*later].id
                 )));
             }
-            if step.is_pivot && position + 1 < self.length() {
+            // An orchestrated saga, too, would compensate a last step that can be undone.
+            let is_final = operations[index].needs_no_undo();
+            if step.is_pivot && (is_final || position + 1 < self.length()) {
                 return Err(Invalid(format!(
                     "operation '{id}' is marked as 'pivot', but a choreographed saga compensates \
-                     every earlier step if a later one fails; remove 'pivot', or use \
-                     CoordinationType.SAGA_ORCHESTRATION"
+                     every earlier step if a later one fails, or if this one's outcome is \
+                     unknown; remove 'pivot', or use CoordinationType.SAGA_ORCHESTRATION"
                 )));
             }
             has_run[index] = true;

@@ -1,17 +1,21 @@
 //! What each coordination type does with the fields of an operation that the manual reserves.
 //!
-//! Invariant: a reserved field takes effect, or causes an error or a warning. The checks
+//! Invariant: a field takes effect, or changes no result, or the request is rejected. The checks
 //! here apply only to new requests, because earlier releases have accepted some that fail them.
 
+pub mod references;
+pub mod stores;
 pub mod versions;
 
 use crate::model::ids::StoreName;
 use crate::model::named_enum;
-use crate::model::operation::Invalid;
+use crate::model::operation::{Invalid, Operation};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
 
+use self::stores::FieldsByStore;
 use super::choreography::Route;
+use super::saga;
 
 named_enum! {
     /// A reserved field of an operation.
@@ -61,8 +65,8 @@ pub enum Treatment {
     Honoured,
     /// It is not reserved in this type, and belongs to the store.
     Passed,
-    /// It has no effect. The caller is warned with this advice.
-    Ignored(&'static str),
+    /// It has no effect, and is accepted unless its absence would change the result.
+    Harmless,
     /// The request is rejected.
     Rejected,
 }
@@ -73,7 +77,7 @@ pub fn treatment(field: Field, kind: CoordinationType) -> Treatment {
         EventSourcing, EventualConsistency, SagaChoreography, SagaOrchestration, TwoPhaseCommit,
     };
     use Field as F;
-    use Treatment::{Honoured, Ignored, Passed, Rejected};
+    use Treatment::{Harmless, Honoured, Passed, Rejected};
     match (field, kind) {
         (F::Store | F::Type | F::OperationId, _)
         | (F::Stream | F::ExpectedVersion | F::Data | F::Metadata, EventSourcing)
@@ -91,60 +95,162 @@ pub fn treatment(field: Field, kind: CoordinationType) -> Treatment {
             SagaOrchestration | SagaChoreography,
         )
         | (F::Pivot, SagaOrchestration) => Honoured,
-        (_, EventSourcing) => Ignored(NOT_STORED),
+        (_, EventSourcing) | (F::Compensation | F::DependsOn | F::Pivot, EventualConsistency) => {
+            Rejected
+        }
         (F::Stream | F::ExpectedVersion | F::Data | F::Metadata | F::On | F::Emits, _) => Passed,
-        (F::Access, EventualConsistency) => {
-            Ignored("eventual consistency takes no locks, and orders every operation on a key")
-        }
-        (F::Compensation | F::DependsOn | F::Pivot, EventualConsistency) => Rejected,
-        (F::Pivot, SagaChoreography) => Ignored(
-            "if the outcome of this step stays unknown, the earlier steps are compensated; use \
-             CoordinationType.SAGA_ORCHESTRATION to have it parked instead",
-        ),
-        (F::MaxRetries, TwoPhaseCommit) => {
-            Ignored("a transaction is retried as a whole, with service.retry()")
-        }
-        (F::TimeoutSeconds, TwoPhaseCommit) => {
-            Ignored("a transaction has one timeout, the timeout_seconds of its request")
-        }
-        (F::Compensation | F::DependsOn | F::Pivot, TwoPhaseCommit) => Ignored(
-            "a transaction applies all operations or none; for steps, use \
-             CoordinationType.SAGA_ORCHESTRATION",
-        ),
+        (F::Access, EventualConsistency)
+        | (F::Pivot, SagaChoreography)
+        | (
+            F::MaxRetries | F::TimeoutSeconds | F::Compensation | F::DependsOn | F::Pivot,
+            TwoPhaseCommit,
+        ) => Harmless,
     }
 }
 
-/// The advice for any field of an event that is not honoured, reserved or not.
-pub const NOT_STORED: &str = "an event stores only its stream, type, data and metadata, and is \
-    checked only against expected_version; move other content into data";
-
 /// Rejects a new request with a field that cannot take effect, if ignoring it could change the
-/// result. `is_store` says whether the service has a store.
+/// result. `is_store` says whether the service has a store. Returns whether a step refers to a
+/// result.
 pub fn check_new(
     request: &CoordinationRequest,
+    stores: &FieldsByStore,
     is_store: impl Fn(&StoreName) -> bool,
-) -> Result<(), Invalid> {
-    // The saga of a hop was checked when it was submitted, possibly by an earlier release.
-    if !request.kind.is_saga() || request.root.is_some() || request.is_workflow_run() {
-        return Ok(());
+) -> Result<bool, Invalid> {
+    if request.is_workflow_run() {
+        return Ok(false);
     }
-    for operation in &request.operations {
-        let named = operation.body.get("compensation").and_then(|it| it.get("store"));
-        let other = named.and_then(Value::as_text).and_then(|it| StoreName::new(it).ok());
-        // A name that is not a store's is the compensation's own data.
-        let is_other = |it: &StoreName| {
-            *it != operation.store && (request.stores.contains(it) || is_store(it))
-        };
-        if let Some(other) = other.filter(is_other) {
-            return Err(Invalid(format!(
-                "operation '{}' has a compensation for the store '{other}', but a compensation \
-                 runs on the store of its step, '{}'; add a separate step for '{other}'",
-                operation.id, operation.store
-            )));
+    for (index, operation) in request.operations.iter().enumerate() {
+        if request.kind == CoordinationType::EventSourcing {
+            check_event(operation)?;
+            continue;
+        }
+        check_timeout(request, operation)?;
+        if request.kind == CoordinationType::TwoPhaseCommit {
+            check_order(operation, &request.operations[index + 1..])?;
+        } else if request.kind.is_saga() {
+            check_compensation(request, operation, &is_store)?;
+        }
+        if let Some(fields) = stores.get(&operation.store) {
+            fields.check(request.kind, operation)?;
         }
     }
     if request.kind == CoordinationType::SagaChoreography {
         Route::check(request, |_| true)?.check_steps(&request.operations)?;
     }
-    Ok(())
+    references::check(request, stores)
+}
+
+/// Describes a field that cannot take effect.
+fn rejection(operation: &Operation, field: &str, problem: impl std::fmt::Display) -> Invalid {
+    let Operation { id, kind, .. } = operation;
+    let kind = if kind.is_empty() { String::new() } else { format!(" ({kind})") };
+    Invalid(format!("operation '{id}'{kind} has the field '{field}', {problem}"))
+}
+
+fn entries_of(body: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let entries = if let Value::Map(entries) = body { entries.as_slice() } else { &[] };
+    entries.iter().map(|(name, value)| (name.as_str(), value))
+}
+
+/// Whether a field asks for nothing, or is the package's own.
+fn is_inert(name: &str, value: &Value) -> bool {
+    match (name, value.plain()) {
+        (_, Value::Null) | ("listed_as", _) | ("pivot", Value::Bool(false)) => true,
+        ("depends_on", Value::List(steps)) => steps.is_empty(),
+        ("access", Value::Text(access)) => access == "write",
+        _ => name.starts_with("unanimity."),
+    }
+}
+
+/// Names the valid field whose spelling is nearest to `given`.
+fn nearest<'a>(given: &str, valid: impl Iterator<Item = &'a str>) -> String {
+    let given: Vec<char> = given.chars().take(64).flat_map(char::to_lowercase).collect();
+    let scored = valid.map(|name| {
+        let longer = given.len().max(name.len());
+        (100 * edit_distance(&given, name) / longer.max(1), name)
+    });
+    match scored.min() {
+        Some((..=40, name)) => format!("did you mean '{name}'?"),
+        Some((_, name)) => format!("the nearest valid field is '{name}'."),
+        None => String::new(),
+    }
+}
+
+fn edit_distance(one: &[char], other: &str) -> usize {
+    let mut row: Vec<usize> = (0..=one.len()).collect();
+    for letter in other.chars() {
+        let mut diagonal = row[0];
+        row[0] += 1;
+        for (at, own) in one.iter().enumerate() {
+            let best = (diagonal + usize::from(*own != letter)).min(row[at].min(row[at + 1]) + 1);
+            diagonal = std::mem::replace(&mut row[at + 1], best);
+        }
+    }
+    row[one.len()]
+}
+
+fn check_event(operation: &Operation) -> Result<(), Invalid> {
+    let is_stored =
+        |it: &Field| treatment(*it, CoordinationType::EventSourcing) == Treatment::Honoured;
+    let stray = entries_of(&operation.body).find(|(name, value)| {
+        !Field::parse(name).is_some_and(|it| is_stored(&it)) && !is_inert(name, value)
+    });
+    let Some((name, _)) = stray else { return Ok(()) };
+    let nearest = nearest(name, Field::ALL.into_iter().filter(is_stored).map(Field::as_str));
+    let problem = format!(
+        "which an event does not store; {nearest} An event has only a 'stream', a 'type', 'data', \
+         'metadata' and an 'expected_version', so move other content into 'data'"
+    );
+    Err(rejection(operation, name, problem))
+}
+
+fn check_timeout(request: &CoordinationRequest, operation: &Operation) -> Result<(), Invalid> {
+    let name = Field::TimeoutSeconds.as_str();
+    let problem = match operation.body.get(name) {
+        Some(Value::Int(0) | Value::Float(0.0)) => "which is 0; pass a positive number, or None",
+        Some(_)
+            if request.kind == CoordinationType::TwoPhaseCommit
+                && saga::timeout(operation).is_some_and(|own| own < request.timeout) =>
+        {
+            "but a two-phase commit has one timeout; set the timeout_seconds of the request instead"
+        }
+        _ => return Ok(()),
+    };
+    Err(rejection(operation, name, problem))
+}
+
+/// A store applies the operations of a transaction in their order, whatever `depends_on` says.
+fn check_order(operation: &Operation, later: &[Operation]) -> Result<(), Invalid> {
+    let name = Field::DependsOn.as_str();
+    let Some(ids) = operation.body.get(name).and_then(Value::as_list) else { return Ok(()) };
+    let is_overtaken = |other: &&Operation| {
+        let keys = operation.body.get("key").zip(other.body.get("key"));
+        other.store == operation.store
+            && ids.iter().any(|id| id.as_text() == Some(&other.id))
+            && keys.is_none_or(|(own, theirs)| own == theirs)
+    };
+    let Some(Operation { id, .. }) = later.iter().find(is_overtaken) else { return Ok(()) };
+    let problem = format!(
+        "but a two-phase commit applies the operations of a store in their order; move '{id}' \
+         before it"
+    );
+    Err(rejection(operation, name, problem))
+}
+
+fn check_compensation(
+    request: &CoordinationRequest,
+    operation: &Operation,
+    is_store: impl Fn(&StoreName) -> bool,
+) -> Result<(), Invalid> {
+    let named = operation.body.get("compensation").and_then(|it| it.get("store"));
+    let other = named.and_then(Value::as_text).and_then(|it| StoreName::new(it).ok());
+    // A name that is not a store's is the compensation's own data.
+    let is_other =
+        |it: &StoreName| *it != operation.store && (request.stores.contains(it) || is_store(it));
+    let Some(other) = other.filter(is_other) else { return Ok(()) };
+    Err(Invalid(format!(
+        "operation '{}' has a compensation for the store '{other}', but a compensation runs on \
+         the store of its step, '{}'; add a separate step for '{other}'",
+        operation.id, operation.store
+    )))
 }

@@ -23,8 +23,8 @@ use self::subject::strongest;
 use super::workflow::History;
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{
-    CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, RUN_KEY, SCHEDULE_KEY,
-    WORKFLOW_KEY,
+    CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, REFERENCES_KEY,
+    RUN_KEY, SCHEDULE_KEY, STORES_KEY, WORKFLOW_KEY,
 };
 use crate::model::operation::Operation;
 use crate::model::outcome::{Outcome, StoreSummary};
@@ -45,7 +45,9 @@ use crate::model::workflow::schedule::{ScheduleCommand, ScheduleDefinition, Sche
 use crate::model::workflow::traceback::new_lines;
 
 /// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
-const ENGINE_NOTES: [&str; 11] = [
+const ENGINE_NOTES: [&str; 13] = [
+    REFERENCES_KEY,
+    STORES_KEY,
     PRIVATE_KEY,
     CALL_KEY,
     HISTORY_KEY,

@@ -34,6 +34,7 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
+use crate::protocol::retention_schedule::{KEY_PREFIX, UNSTATED_AGE_KEY};
 use crate::protocol::reused_id::BEGIN_KEY;
 
 /// The number of finished coordinations to keep. Each adds a few kilobytes to every snapshot.
@@ -611,7 +612,7 @@ impl Replica {
         // The first entry needs them, and an upgrade would wait until every node has started.
         self.rules = self.rules.max(super::Rules::RESTORES);
         self.ledger.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
-        self.notes.clear();
+        self.notes.retain(|key, _| !key.starts_with(KEY_PREFIX) || key == UNSTATED_AGE_KEY);
     }
 
     /// The error of a failed archive read. From then on, the results of queries may be incomplete.

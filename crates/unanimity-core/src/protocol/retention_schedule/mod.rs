@@ -4,11 +4,11 @@
 //! replaced more often than that still remove old data. They add up their time in a note in the
 //! journal. Each service clears only its own stores, so those with other stores have another note.
 //!
-//! A short script often has no configuration. So while a service that keeps coordinations for
-//! longer than the default uses the journal, those with the default do not add up their time.
+//! A short script or a command often has no configuration. So the journal has the age that was last
+//! configured, and whatever names no age uses that, but at least the default.
 //!
 //! Invariants: time during which no service ran does not count, and time during which several ran
-//! counts once. A restore deletes the notes, and a release ignores those of another, so an operator
+//! counts once. A restore deletes the schedule, and a release ignores those of another, so an operator
 //! has a whole interval before anything is removed. A process that has itself run for an interval
 //! needs no note. Two processes may overwrite each other's note, which at worst repeats a round.
 
@@ -21,13 +21,14 @@ use crate::model::time::Timestamp;
 
 /// The start of every note's key.
 pub const KEY_PREFIX: &str = "retention ";
-/// The key of the note that says when a service with more than [`DEFAULT_AGE`] last ran.
-pub const LONGER_KEY: &str = "retention longer";
+/// The key of the note with the age that was last configured.
+pub const AGE_KEY: &str = "known retention";
+/// The key under which version 0.5.0 noted that an age above the default was configured, without
+/// saying which. A restore keeps it.
+pub const UNSTATED_AGE_KEY: &str = "retention longer";
 /// How long finished coordinations are kept by default.
 pub const DEFAULT_AGE: Duration = Duration::from_secs(30 * 86_400);
 
-/// How often the note under [`LONGER_KEY`] is renewed.
-const RENEWAL: Duration = Duration::from_secs(3_600);
 const REPORTS_PER_INTERVAL: u32 = 20;
 const REPORT_PAUSE_MIN: Duration = Duration::from_millis(10);
 const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -48,11 +49,9 @@ struct Note {
 pub struct Schedule {
     key: String,
     release: &'static str,
-    age: Duration,
     interval: Duration,
     /// How long this service has run since its own last round.
     own: Duration,
-    announced_at: Option<Timestamp>,
 }
 
 impl Schedule {
@@ -70,8 +69,7 @@ impl Schedule {
         let digest = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |digest, byte| {
             (digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
-        let (key, age) = (format!("{KEY_PREFIX}{digest:016x}"), age.unwrap_or(Duration::MAX));
-        Self { key, release, age, interval, own: Duration::ZERO, announced_at: None }
+        Self { key: format!("{KEY_PREFIX}{digest:016x}"), release, interval, own: Duration::ZERO }
     }
 
     /// The key of the note.
@@ -84,21 +82,6 @@ impl Schedule {
         let pause =
             (self.interval / REPORTS_PER_INTERVAL).clamp(REPORT_PAUSE_MIN, REPORT_PAUSE_MAX);
         pause.min(self.interval.saturating_sub(self.own))
-    }
-
-    /// The text to write under [`LONGER_KEY`] now, if any.
-    pub fn announce(&mut self, now: Timestamp) -> Option<String> {
-        let is_recent = self.announced_at.is_some_and(|at| now.since(at) < RENEWAL);
-        if self.age <= DEFAULT_AGE || is_recent {
-            return None;
-        }
-        self.announced_at = Some(now);
-        Some(now.0.to_string())
-    }
-
-    /// Whether `note` would start a round that [`forbids_notes`] can prevent.
-    pub fn must_ask(&self, now: Timestamp, note: Option<&str>) -> bool {
-        self.age == DEFAULT_AGE && self.total(now, note) >= self.interval
     }
 
     fn total(&self, now: Timestamp, note: Option<&str>) -> Duration {
@@ -130,10 +113,19 @@ impl Schedule {
     }
 }
 
-/// Whether the text under [`LONGER_KEY`] says that a service with the default may count only its
-/// own time.
-pub fn forbids_notes(now: Timestamp, longer: Option<&str>) -> bool {
-    longer.and_then(|it| it.parse().ok()).is_some_and(|at| now.since(Timestamp(at)) < DEFAULT_AGE)
+/// The text under [`AGE_KEY`] for a configured age. `None` keeps coordinations forever.
+pub fn age_note(age: Option<Duration>) -> String {
+    age.map_or_else(|| "forever".to_owned(), |age| age.as_micros().to_string())
+}
+
+/// The age for whatever names none, given the notes under [`AGE_KEY`] and [`UNSTATED_AGE_KEY`].
+/// Nothing is removed if the configured age is unknown.
+pub fn age_of_journal(stated: Option<&str>, unstated: Option<&str>) -> Option<Duration> {
+    if unstated.is_some_and(|it| !it.is_empty()) {
+        return None;
+    }
+    let Some(stated) = stated else { return Some(DEFAULT_AGE) };
+    stated.parse().ok().map(|micros| Duration::from_micros(micros).max(DEFAULT_AGE))
 }
 
 #[cfg(test)]

@@ -72,30 +72,12 @@ fn the_note_of_format_1_is_read_by_services_with_the_same_stores() {
 }
 
 #[test]
-fn only_the_default_yields_to_a_longer_retention_and_only_while_that_is_in_use() {
-    let note = Some(r#"{"release":"1","total":{"secs":3595,"nanos":0},"at":0}"#);
-    let now = Timestamp(0) + HOUR;
-    let roles = [Some(HOUR), Some(DEFAULT_AGE), Some(DEFAULT_AGE * 2), None].map(|age| {
-        let mut schedule = Schedule::new("1", [], age, HOUR);
-        assert!(!schedule.must_ask(now, None));
-        (schedule.must_ask(now, note), schedule.announce(now))
-    });
-    let announces = (false, Some("3600000000".to_owned()));
-    assert_eq!(roles, [(false, None), (true, None), announces.clone(), announces]);
-    let forbids = |at| forbids_notes(at, Some("3600000000"));
-    assert_eq!([now, now + DEFAULT_AGE].map(forbids), [true, false]);
-    assert!(!forbids_notes(now, None));
-}
-
-#[test]
-fn a_longer_retention_stays_in_force_whatever_its_interval() {
-    for interval in [HOUR / 60, HOUR, DEFAULT_AGE, DEFAULT_AGE * 12] {
-        let (mut schedule, mut note) = (Schedule::new("1", [], None, interval), None);
-        for now in (0..2 * 31 * 24).map(|hours| Timestamp(0) + HOUR * hours) {
-            note = schedule.announce(now).or(note);
-            assert_eq!(schedule.announce(now + HOUR / 2), None);
-            schedule.advance(now, None);
-            assert!(forbids_notes(now, note.as_deref()), "{interval:?} at {now:?}");
-        }
+fn the_age_of_a_journal_is_the_last_configured_one_and_at_least_the_default() {
+    let year = Some(DEFAULT_AGE * 12);
+    for (configured, used) in [(Some(HOUR), Some(DEFAULT_AGE)), (year, year), (None, None)] {
+        assert_eq!(age_of_journal(Some(&age_note(configured)), Some("")), used);
     }
+    assert_eq!(age_of_journal(Some("31104000000000"), None), year);
+    assert_eq!(age_of_journal(None, None), Some(DEFAULT_AGE));
+    assert_eq!(age_of_journal(Some("1"), Some("3600000000")), None);
 }

@@ -286,6 +286,10 @@ impl Journal for ReadOnlyJournal {
         reply.send(if change.is_empty() { read() } else { Err(self.read_only()) });
     }
 
+    fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
+        reply.send(self.answer(|tables| log::Meta(&key).get(tables)));
+    }
+
     fn is_alone(&self) -> bool {
         self.instances.is_alone()
     }

@@ -29,6 +29,7 @@ use crate::journal::{BackupSummary, JournalError, NoteChange};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::request::TIMEOUT_MAX;
 use crate::protocol::restore::restored_position;
+use crate::protocol::retention_schedule::{KEY_PREFIX, UNSTATED_AGE_KEY};
 
 const MARK: &str = "-- backup of a journal of unanimity, format 1, schema ";
 const TOKENS: &str = "-- fencing tokens up to ";
@@ -243,8 +244,8 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     );
     connection.batch_execute(&version).await?;
     connection.batch_execute(&mark_restored_sql()).await?;
-    let notes = "DELETE FROM journal_meta WHERE starts_with(key, $1)";
-    connection.query(notes, &[&crate::protocol::retention_schedule::KEY_PREFIX]).await?;
+    let notes = "DELETE FROM journal_meta WHERE starts_with(key, $1) AND key <> $2";
+    connection.query(notes, &[&KEY_PREFIX, &UNSTATED_AGE_KEY]).await?;
     rewind::change_notes(connection, &NoteChange::restored(clock::now())).await?;
     let summary = summary(connection).await?;
     connection.commit().await?;

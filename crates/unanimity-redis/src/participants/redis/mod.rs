@@ -212,6 +212,10 @@ impl Participant for RedisStore {
         *lock(&self.inner.connection.created_at)
     }
 
+    fn place(&self) -> Option<&str> {
+        Some(&self.inner.prefix)
+    }
+
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move { reply.send(prepare::vote(&inner, &call).await) });

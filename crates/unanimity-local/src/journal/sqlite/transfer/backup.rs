@@ -17,6 +17,7 @@ use crate::journal::{BackupSummary, JournalError};
 use crate::model::notes::{RESTORE_KEY, WORKFLOW_KEY};
 use crate::model::record::Record;
 use crate::protocol::restore::restored_position;
+use crate::protocol::retention_schedule::{KEY_PREFIX, UNSTATED_AGE_KEY};
 
 /// Writes the backup to `file`, which must be missing or empty.
 pub(crate) fn write(connection: &Connection, file: &Path) -> Result<BackupSummary> {
@@ -48,8 +49,8 @@ fn clear_backup_state(file: &Path) -> Result<()> {
     for entry in [log::BACKUP, log::ORIGIN, log::COPIED, log::INTACT] {
         entry.remove(&transaction)?;
     }
-    let notes = "DELETE FROM journal_meta WHERE instr(key, ?1) = 1";
-    transaction.execute(notes, [crate::protocol::retention_schedule::KEY_PREFIX])?;
+    let notes = "DELETE FROM journal_meta WHERE instr(key, ?1) = 1 AND key <> ?2";
+    transaction.execute(notes, [KEY_PREFIX, UNSTATED_AGE_KEY])?;
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, restored_position(last, clock::now()))?;
     log::change_notes(&transaction, &crate::journal::NoteChange::restored(clock::now()))?;

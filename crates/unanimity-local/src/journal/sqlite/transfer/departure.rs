@@ -38,6 +38,7 @@ use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::record::Record;
 use crate::model::stream::StreamEvent;
 use crate::model::workflow::sleep::ASLEEP;
+use crate::protocol::retention_schedule::UNSTATED_AGE_KEY;
 use crate::protocol::rewind::{LostCommits, Notes};
 
 /// Changes are deleted once they are copied, so they can be tracked for only one destination.
@@ -367,7 +368,9 @@ impl Departure {
         let read = || {
             let last = event_table::last_position(&self.connection)?;
             let mut notes = log::notes(&self.connection, Notes::PREFIX)?;
-            notes.extend(log::notes(&self.connection, LostCommits::PREFIX)?);
+            for prefix in [LostCommits::PREFIX, "known ", UNSTATED_AGE_KEY] {
+                notes.extend(log::notes(&self.connection, prefix)?);
+            }
             Ok(FinalRows {
                 open: self.open_coordinations()?,
                 projections: event_table::projections(&self.connection)?,

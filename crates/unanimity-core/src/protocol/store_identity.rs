@@ -1,0 +1,85 @@
+//! Tells a store from another one that has had its name.
+//!
+//! An identity has two parts, either of which may be unknown: the creation time that the store has
+//! recorded, and a digest of where it keeps its data, such as a collection or a key prefix.
+//! Invariant: two stores differ only if a part that both have differs.
+
+use sha2::{Digest, Sha256};
+
+use crate::model::ids::{StoreName, hex};
+use crate::model::time::Timestamp;
+
+/// The start of the keys of the journal's notes that say when it first used each store.
+pub const KEY_PREFIX: &str = "known store ";
+
+/// The text of an identity, unless both of its parts are unknown.
+pub fn identity(created_at: Option<Timestamp>, place: Option<&str>) -> Option<String> {
+    let created = created_at.map(|at| at.0.to_string()).unwrap_or_default();
+    let digest = place.map(|it| hex(&Sha256::digest(it.as_bytes())[..8])).unwrap_or_default();
+    (created_at.is_some() || place.is_some()).then(|| format!("{created}/{digest}"))
+}
+
+/// Whether two identities are those of different stores.
+pub fn differ(one: &str, other: &str) -> bool {
+    let mut parts = one.split('/').zip(other.split('/'));
+    parts.any(|(one, other)| !one.is_empty() && !other.is_empty() && one != other)
+}
+
+/// The key of the note that a journal has used a store from `at` on. It includes the time, so that
+/// concurrent processes cannot overwrite an earlier note.
+pub fn note_key(store: &StoreName, identity: &str, at: Timestamp) -> String {
+    format!("{KEY_PREFIX}{} {identity} {store}", at.0)
+}
+
+/// What the notes say about one store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FirstUse {
+    /// When the journal first used it.
+    pub own: Option<Timestamp>,
+    /// When it first used another store under the same name.
+    others: Option<Timestamp>,
+}
+
+impl FirstUse {
+    /// Reads the keys of the notes.
+    pub fn of<'a>(store: &StoreName, identity: &str, keys: impl Iterator<Item = &'a str>) -> Self {
+        let mut found = Self::default();
+        for key in keys.filter_map(|key| key.strip_prefix(KEY_PREFIX)) {
+            let mut parts = key.splitn(3, ' ');
+            let at = parts.next().and_then(|at| at.parse().ok()).map(Timestamp);
+            let Some(noted) = parts.next().filter(|_| parts.next() == Some(store.as_str())) else {
+                continue;
+            };
+            let first = if differ(noted, identity) { &mut found.others } else { &mut found.own };
+            *first = first.iter().copied().chain(at).min();
+        }
+        found
+    }
+
+    /// Whether a coordination that began at this time has used another store.
+    pub fn is_after(&self, began_at: Timestamp) -> bool {
+        self.own.zip(self.others).is_some_and(|(own, others)| others <= began_at && began_at < own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notes_of_format_1_exclude_only_the_time_of_another_store() {
+        let keys = ["known store 10 5/ my rows", "known store 20 3/ my rows", "known store 1 4/ x"];
+        let store = StoreName::new("my rows").unwrap();
+        assert_eq!(
+            note_key(&store, &identity(Some(Timestamp(5)), None).unwrap(), Timestamp(10)),
+            keys[0]
+        );
+        let excluded = |identity| {
+            let first = FirstUse::of(&store, identity, keys.into_iter());
+            [9, 10, 19, 20].map(|at| first.is_after(Timestamp(at)))
+        };
+        assert_eq!(excluded("3/"), [false, true, true, false]);
+        assert_eq!(excluded("5/"), [false; 4]);
+        assert_eq!(excluded("/ab"), [false; 4]);
+    }
+}

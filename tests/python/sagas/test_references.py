@@ -1,0 +1,152 @@
+"""A reference to a result is resolved for every kind of step, or its request is rejected."""
+
+import itertools
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from unanimity import (
+    CoordinationRequest,
+    CoordinationType,
+    OperationResult,
+    Participant,
+    Permanent,
+)
+from unanimity.stores import MemoryStore, SqliteStore
+from user_code.dict_store import DictStore
+
+TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTS, EVENTUAL = CoordinationType
+ID = {"$result": "first", "path": ["ids", 0]}
+FIRST = {"store": "source", "type": "make", "operation_id": "first", "compensation": None}
+FAIL = {"store": "source", "type": "fail", "compensation": None}
+numbers = itertools.count()
+
+
+class Own:
+    def __init__(self):
+        self.values = {}
+
+    async def get(self, key):
+        return self.values.get(key)
+
+    async def execute_operation(self, request):
+        self.values[request.operation["key"]] = request.operation["value"]
+        return OperationResult("own", "SUCCESS")
+
+    async def compensate_operation(self, request):
+        undoing = request.operation["compensation"]
+        self.values[undoing["key"]] = undoing["value"]
+
+
+class Subclass(MemoryStore):
+    async def compensate_operation(self, request):
+        return await super().compensate_operation(request)
+
+
+def functions(is_typed):
+    made, own = Participant("functions"), Own()
+    made.get = own.get
+
+    def put(key: str, value: dict[str, list[int]]) -> None:
+        own.values[key] = value
+
+    made.step(put) if is_typed else made.operation("put")(own.execute_operation)
+    return made
+
+
+STORES = {
+    "memory": lambda _: MemoryStore(),
+    "subclass": lambda _: Subclass(),
+    "staged": lambda folder: DictStore(folder / "staging.db"),
+    "own": lambda _: Own(),
+    "operation": lambda _: functions(is_typed=False),
+    "step": lambda _: functions(is_typed=True),
+}
+
+
+@pytest.fixture
+def source():
+    made = Participant("source")
+    made.operation("make")(lambda _: {"ids": [7], "name": "k"})
+
+    @made.operation("fail")
+    def fail(_):
+        raise Permanent("sold out")
+
+    return made
+
+
+def put(value, **fields):
+    return {"store": "to", "type": "put", "key": "k", "value": value, "compensation": None} | fields
+
+
+def request_of(kind, *operations):
+    stores = list(dict.fromkeys(it["store"] for it in operations))
+    return CoordinationRequest(f"r{next(numbers)}", kind, stores, list(operations), 60)
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("name", STORES)
+async def test_every_step_and_compensation_gets_the_result(
+    make_service, tmp_path, source, name, kind
+):
+    store = STORES[name](tmp_path)
+    undoing = {"type": "put", "key": "undone", "value": {"ids": [ID, 8]}}
+    step = put({"ids": [ID]}, key={"$result": "first", "path": ["name"]}, compensation=undoing)
+    async with make_service({"source": source, "to": store}) as service:
+        result = await service.coordinate_transaction(request_of(kind, FIRST, step, FAIL))
+        assert "sold out" in result.error_message and result.final_state.value == "aborted"
+        assert [await store.get(it) for it in ("k", "undone")] == [{"ids": [7]}, {"ids": [7, 8]}]
+        lost = put({"ids": [{**ID, "path": ["id"]}]}, key="lost")
+        result = await service.coordinate_transaction(request_of(kind, FIRST, lost))
+        assert "has no 'id'" in result.error_message and await store.get("lost") is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "operations"),
+    [
+        *((it, [FIRST, put([(ID,)])]) for it in (TWO_PHASE, EVENTUAL)),
+        (EVENTS, [{"store": "to", "type": "made", "stream": "s", "data": {"id": ID}}]),
+        *(
+            (kind, operations)
+            for kind in (SAGA, CHOREOGRAPHY)
+            for operations in (
+                [put(ID), FIRST],
+                [put(ID, operation_id="first")],
+                [FIRST, put({"$result": "frist"})],
+                [FIRST, put({"$result": "first", "pth": ["ids"]})],
+                [put(1, compensation={"type": "put", "key": "k", "value": ID})],
+            )
+        ),
+    ],
+)
+async def test_a_reference_to_a_result_that_cannot_exist_is_rejected(
+    make_service, source, kind, operations
+):
+    async with make_service({"source": source, "to": (store := Own())}) as service:
+        result = await service.coordinate_transaction(request_of(kind, *operations))
+    assert (result.code, store.values) == ("request.invalid", {})
+    assert "$result" in result.error_message
+
+
+async def test_other_data_with_that_key_and_annotations_are_no_references(make_service):
+    value = {"$result": "won", "score": 3}
+    async with make_service({"to": (store := MemoryStore())}) as service:
+        request = request_of(TWO_PHASE, put(value, metadata=ID))
+        assert await service.coordinate_transaction(request)
+        assert await store.get("k") == value
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_saga_in_an_outbox_runs_as_it_was_written(make_service, tmp_path, source, is_old):
+    rows, store = SqliteStore(tmp_path / "rows.db", serves_outbox=True), Own()
+    async with make_service({"rows": rows, "source": source, "to": store}) as service:
+        with closing(sqlite3.connect(tmp_path / "rows.db", check_same_thread=False)) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            await rows.outbox(connection, request := request_of(SAGA, FIRST, put(ID)))
+            if is_old:
+                connection.execute("UPDATE unanimity_outbox SET metadata = '{}'")
+            connection.commit()
+        assert await service.wait_for(request.coordination_id)
+    assert store.values == {"k": ID if is_old else 7}

@@ -1,0 +1,151 @@
+"""Neither a repeat nor a compensation takes another store for the one that was changed."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from servers.redis_server import RedisServer
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    InvalidRequest,
+    Participant,
+    Permanent,
+)
+from unanimity.stores import FileStore, MemoryStore, QdrantStore, RedisStore, SqliteStore
+from user_code.dict_store import DictStore
+from waiting import PATIENCE, until
+
+TWO_PHASE, SAGA, CHOREOGRAPHY, _, EVENTUAL = CoordinationType
+PUT = {"store": "data", "type": "put", "key": "k", "value": "tea"}
+CREATE = {"store": "data", "type": "execute", "statement": "CREATE TABLE t (n)"}
+STORES = {
+    "files": (lambda folder: FileStore(folder / "files"), PUT),
+    "sqlite": (lambda folder: SqliteStore(folder / "rows.db"), CREATE),
+    "staged": (lambda folder: DictStore(folder / "staging.db"), PUT),
+}
+
+
+@pytest.fixture
+def folders(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    return tmp_path / "a", tmp_path / "b"
+
+
+def service_with(tmp_path, store, **others):
+    return CoordinationService({"data": store, **others}, journal=tmp_path / "journal.db")
+
+
+async def submit(tmp_path, store, operation, kind=TWO_PHASE):
+    operations = [{**operation, "compensation": None}]
+    async with service_with(tmp_path, store) as service:
+        request = CoordinationRequest("load", kind, ["data"], operations)
+        return await service.coordinate_transaction(request)
+
+
+@pytest.mark.parametrize("kind", [TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTUAL])
+@pytest.mark.parametrize("name", STORES)
+async def test_a_repeat_succeeds_only_for_the_store_that_has_its_changes(
+    tmp_path, folders, name, kind
+):
+    (make, operation), (own, other) = STORES[name], folders
+    assert await submit(tmp_path, make(own), operation, kind)
+    result = await submit(tmp_path, make(other), operation, kind)
+    assert result.code == "request.store_recreated"
+    with pytest.raises(InvalidRequest, match=r"has committed.*not simply use a new id") as raised:
+        result.raise_for_state()
+    assert not raised.value.retryable
+    moved = shutil.copytree(own, tmp_path / "moved")
+    assert await submit(tmp_path, make(moved), operation, kind)
+
+
+async def test_a_repeat_fails_for_another_store_that_is_older(tmp_path, folders):
+    own, older = (SqliteStore(it / "rows.db") for it in folders)
+    assert await submit(folders[1], older, CREATE)
+    assert await submit(tmp_path, own, CREATE)
+    assert (await submit(tmp_path, older, CREATE)).code == "request.store_recreated"
+
+
+async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):
+    async def work(tx):
+        tx.on("data").put("k", "tea")
+
+    async with service_with(tmp_path, FileStore(folders[0])) as service:
+        await service.retry("load", work)
+    steps = Participant("steps")
+
+    @steps.step
+    async def load() -> None:
+        await service.retry("load", work)
+
+    async with service_with(tmp_path, FileStore(folders[1]), steps=steps) as service:
+        with pytest.raises(InvalidRequest) as raised:
+            await service.retry("load", work)
+        assert raised.value.code == "request.store_recreated"
+        async with service.transaction(coordination_type=EVENTUAL) as tx:
+            tx.add("steps", "load")
+
+
+async def test_a_store_that_may_lose_its_data_or_was_only_read_is_exempt(tmp_path, folders):
+    check = {"store": "data", "type": "check", "key": "k", "exists": False}
+    for folder in folders:
+        assert await submit(tmp_path, FileStore(folder / "files"), check)
+        assert await submit(folders[0], MemoryStore(), PUT)
+
+
+@pytest.fixture
+def versions(request, folders):
+    """Opens the first or the second version of a store, and has a value for it."""
+    if request.param == "staging":
+        values = {}
+        yield lambda it: DictStore(folders[it] / "staging.db", values), "tea"
+    elif request.param == "redis":
+        with RedisServer() as server:
+            yield lambda it: RedisStore(server.url(), prefix=f"v{it}:"), "tea"
+    else:
+        from qdrant_client import QdrantClient, models
+
+        client, size = QdrantClient(":memory:"), models.VectorParams(size=2, distance="Dot")
+        for name in ("v0", "v1"):
+            client.create_collection(name, vectors_config=size)
+        staging = folders[0] / "staging.db"
+        yield lambda it: QdrantStore(client, f"v{it}", staging=staging), {"vector": [1, 0]}
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("versions", ["staging", "redis", "qdrant"], indirect=True)
+async def test_a_compensation_is_parked_until_its_store_is_back(tmp_path, versions, kind):
+    (store_of, value), has_begun = versions, asyncio.Event()
+
+    def service(version, error):
+        mail = Participant("mail")
+
+        @mail.step
+        async def send() -> None:
+            has_begun.set()
+            raise error
+
+        return service_with(tmp_path, store_of(version), mail=mail)
+
+    steps = [
+        {**PUT, "value": value, "compensation": {"type": "delete", "key": "k"}},
+        {"store": "mail", "type": "send", "compensation": None},
+    ]
+    first = service(0, ConnectionError())
+    request = CoordinationRequest("share", kind, ["data", "mail"], steps)
+    caller = asyncio.create_task(first.coordinate_transaction(request))
+    await has_begun.wait()
+    await first.close(0)
+    await asyncio.gather(caller, return_exceptions=True)
+    async with service(1, Permanent("no such address")) as second:
+        await until(second.dead_letters)
+        [letter] = await second.dead_letters()
+    assert "is not the one that this saga began with" in letter.error_message
+    async with service(0, Permanent("no such address")) as third:
+        assert await third.stores["data"].get("k") is not None
+        assert await third.redrive(letter.operation_id)
+        assert (await third.wait_for("share", PATIENCE)).final_state.value == "aborted"
+        assert await third.stores["data"].get("k") is None
