@@ -114,10 +114,10 @@ def test_dataclasses_come_back_as_the_annotations_say() -> None:
     run(scenario())
 
 
-def test_a_guard_that_put_does_not_have_is_reported() -> None:
+def test_a_guard_that_put_does_not_have_is_rejected() -> None:
     async def scenario() -> None:
         async with memory_service(["stock"]) as service:
-            with pytest.warns(UserWarning, match="ignores the field 'exists'.*'check'"):
+            with pytest.raises(unanimity.InvalidRequest, match=r"the field 'exists'.*'check'"):
                 async with service.transaction() as tx:
                     tx.add("stock", "put", key="lamp", value=1, exists=False)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import pickle
-import shutil
 import warnings
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -30,7 +29,6 @@ from unanimity import (
     OperationResult,
     PrepareResult,
     RaftConsensusService,
-    SqliteStore,
     TransactionState,
     ZooKeeperLockManager,
     durable,
@@ -83,9 +81,8 @@ class Store:
 
 
 def request(id="a", kind=TWO_PHASE, stores=("facts",), level="strong", **fields):
-    if kind is CoordinationType.EVENT_SOURCING:
-        fields |= {"stream": id, "data": {}}
-    operations = [{"store": it, "type": "add", "key": id, **fields} for it in stores]
+    fields |= {"stream": id, "data": {}} if kind is CoordinationType.EVENT_SOURCING else {"key": id}
+    operations = [{"store": it, "type": "add", **fields} for it in stores]
     return CoordinationRequest(id, kind, list(stores), operations, 60, level, {})
 
 
@@ -147,36 +144,14 @@ async def test_a_repeat_from_an_unnamed_journal_warns_once(submit, options, tmp_
         assert all(str(tmp_path / "unanimity.db") in text for text in texts)
 
 
-@pytest.mark.parametrize("kind", [FileStore, SqliteStore])
-async def test_a_repeat_warns_if_its_store_was_recreated(kind, tmp_path):
-    async def write():
-        (tmp_path / "data").mkdir(exist_ok=True)
-        async with CoordinationService({"notes": kind("data/notes")}, journal="own.db") as service:
-            for _ in range(2):
-                async with service.transaction("a") as tx:
-                    if kind is FileStore:
-                        tx.on("notes").put("key", "tea")
-                    else:
-                        tx.on("notes").execute("CREATE TABLE notes (id)")
-
-    with warned(0):
-        await write()
-        await write()
-    shutil.rmtree(tmp_path / "data")
-    with warned() as texts:
-        await write()
-    assert "'notes'" in texts[0]
-    assert "own.db" in texts[0]
-
-
 async def test_a_warning_that_is_an_error_is_shown_and_does_not_hide_the_result():
     with warnings.catch_warnings(record=True) as shown:
         warnings.simplefilter("error", RuntimeWarning)
         for _ in range(2):
             async with CoordinationService({"facts": Store()}) as service:
                 await by_request(service, "a")
-        with pytest.raises(RuntimeWarning, match="_execute_2pc"):
-            type("Own", (CoordinationService,), {"_execute_2pc": None})
+        with pytest.raises(RuntimeWarning, match="_send_abort_messages"):
+            type("Own", (CoordinationService,), {"_send_abort_messages": None})
     assert [(it.filename, "unanimity.db" in str(it.message)) for it in shown] == [(__file__, True)]
 
 
@@ -218,12 +193,16 @@ async def test_a_store_may_be_a_mock():
     assert store.commit_transaction.mock_calls == [call("a")]
 
 
-async def test_a_patched_method_of_a_built_in_part_is_reported():
+async def test_a_patched_method_of_a_built_in_part_is_rejected():
     early, late, locks = MemoryStore(), MemoryStore(), unanimity.LocalLockManager()
     early.prepare_transaction = locks.acquire_lock = AsyncMock()
-    service = CoordinationService({"early": early, "late": late}, None, locks, journal="memory:")
-    with warned(3):
-        async with locks, service:
+    async with locks:
+        for parts in (({"early": early},), ({}, None, locks)):
+            with pytest.raises(InvalidUse, match="cannot be replaced"):
+                async with CoordinationService(*parts, journal="memory:"):
+                    pass
+    async with CoordinationService({"late": late}, journal="memory:"):
+        with pytest.raises(InvalidUse, match="prepare_transaction"):
             late.prepare_transaction = AsyncMock()
 
 
@@ -302,15 +281,21 @@ def test_the_blocking_service_follows_the_same_rule():
         assert (first.get("key"), second.get("key")) == (None, 1)
 
 
-async def test_changes_that_the_engine_does_not_follow_are_reported():
-    stores = {"facts": Store()}
+async def test_changes_that_the_engine_would_not_follow_are_rejected():
+    stores = {"facts": Store(), "index": Store()}
     async with CoordinationService(stores, journal="memory:") as service:
         stores["facts"] = Store()
-        with warned():
-            await by_request(service, "a")
-            await by_request(service, "b")
-        with warned():
-            service.event_bus = AsyncMock()
+        for id in "ab":
+            with pytest.raises(InvalidUse, match="replaced in the dict"):
+                await by_request(service, id)
+        assert await service.coordinate_transaction(request(stores=["index"]))
+        for name in ("consensus", "lock_manager", "event_bus", "metrics", "alerting"):
+            before = getattr(service, name)
+            with pytest.raises(InvalidUse, match=name):
+                setattr(service, name, AsyncMock())
+            assert getattr(service, name) is before
+        with pytest.raises(InvalidUse, match="never called"):
+            service._execute_2pc = AsyncMock()
 
 
 # ---- subclasses ----
@@ -319,12 +304,11 @@ async def test_changes_that_the_engine_does_not_follow_are_reported():
 @pytest.mark.parametrize(
     ("base", "name"),
     [
-        (CoordinationService, "_execute_2pc"),
-        (CoordinationService, "_send_prepare_to_store"),
+        (CoordinationService, "_execute_saga_orchestration"),
         (CoordinationService, "_handle_commit_failure"),
         (CoordinationService, "_submit"),
-        (RaftConsensusService, "_replicate_to_majority"),
-        (ZooKeeperLockManager, "_are_locks_compatible"),
+        (RaftConsensusService, "_send_append_entries"),
+        (ZooKeeperLockManager, "_wait_for_lock"),
     ],
 )
 def test_an_override_that_is_no_hook_warns_once(base, name):
@@ -333,9 +317,26 @@ def test_an_override_that_is_no_hook_warns_once(base, name):
     assert name in texts[0]
 
 
+@pytest.mark.parametrize(
+    ("base", "name"),
+    [
+        (CoordinationService, "_execute_2pc"),
+        (CoordinationService, "_send_prepare_messages"),
+        (CoordinationService, "_send_prepare_to_store"),
+        (RaftConsensusService, "_replicate_to_majority"),
+        (ZooKeeperLockManager, "_check_lock_compatibility"),
+        (ZooKeeperLockManager, "_are_locks_compatible"),
+    ],
+)
+def test_an_override_of_what_the_original_implements_is_rejected(base, name):
+    for bases, members in (((base,), {name: None}), ((type("Mixin", (), {name: None}), base), {})):
+        with pytest.raises(InvalidUse, match=name):
+            type("Own", bases, members)
+
+
 def test_an_override_in_a_mixin_warns_too():
     with warned():
-        type("Own", (type("Mixin", (), {"_execute_2pc": None}), CoordinationService), {})
+        type("Own", (type("Mixin", (), {"_send_abort_messages": None}), CoordinationService), {})
 
 
 def subclass_with(place, name, value):

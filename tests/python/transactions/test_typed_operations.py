@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,9 +12,7 @@ import pytest
 
 import unanimity.sync
 from unanimity import (
-    CoordinationRequest,
     CoordinationService,
-    CoordinationType,
     InvalidRequest,
     InvalidUse,
     Participant,
@@ -78,32 +75,6 @@ def test_operations_of_several_stores_are_methods(make_service: Make, tmp_path: 
                     tx.on(MemoryStore())
                 with pytest.raises(InvalidRequest, match="unknown store 'd'"):
                     tx.on("d")
-
-    asyncio.run(scenario())
-
-
-def test_a_misspelled_field_warns_at_the_callers_line(make_service: Make) -> None:
-    async def scenario() -> None:
-        stock = MemoryStore()
-        async with make_service({"stock": stock}) as service:
-            with pytest.warns(UserWarning, match="'exist'.*did you mean 'exists'") as caught:
-                async with service.transaction() as tx:
-                    tx.add("stock", "check", key="lamp", exist=False, exists=False)
-            assert [one.filename for one in caught if one.category is UserWarning] == [__file__]
-            given = {"store": "stock", "type": "put", "key": "a", "value": 1, "ttl_seconds": 2}
-            kind = CoordinationType.TWO_PHASE_COMMIT
-            with pytest.warns(
-                UserWarning, match="'ttl_seconds'.*the supported fields are exists, value"
-            ):
-                await service.coordinate_transaction(
-                    CoordinationRequest("b", kind, ["stock"], [given])
-                )
-            with warnings.catch_warnings():
-                warnings.simplefilter("error")
-                # Each warning is emitted only once.
-                await service.coordinate_transaction(
-                    CoordinationRequest("c", kind, ["stock"], [given])
-                )
 
     asyncio.run(scenario())
 
@@ -175,9 +146,8 @@ def test_the_blocking_api_has_the_same_methods(tmp_path: Path) -> None:
     ) as service:
         with service.transaction("one") as tx:
             tx.on(stock).put("lamp", 1)
-        with pytest.warns(UserWarning, match="colour") as caught, service.transaction() as tx:
+        with pytest.raises(InvalidRequest, match="colour"), service.transaction() as tx:
             tx.add("stock", "put", key="lamp", value=2, colour="red")
-        assert caught.pop(UserWarning).filename == __file__
         saga = unanimity.sync.Saga()
         saga.on(stock, compensation=None).put("lamp", 3)
         assert saga.run(service, check=True).success

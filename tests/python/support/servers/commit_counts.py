@@ -8,7 +8,7 @@ from servers.postgres_cluster import PostgresCluster
 
 HEARTBEATS = ("UPDATE bus_sessions", "UPDATE lock_sessions", "INSERT INTO journal_instances")
 LOCKS = "FROM unanimity_lock_batch"
-# The statements that write nothing but messages.
+# The statements that append only to the inbox of a run, or to the tail of a queue.
 MESSAGES = ("WITH run_records AS", "SELECT ARRAY(SELECT unanimity_journal_append_to_queue")
 WORDS = ("bus_publish", "bus_turn", "UPDATE bus_sessions", "count(pg_notify", LOCKS, *MESSAGES)
 

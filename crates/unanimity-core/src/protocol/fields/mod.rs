@@ -162,18 +162,17 @@ fn is_inert(name: &str, value: &Value) -> bool {
     }
 }
 
-/// Names the valid field whose spelling is nearest to `given`.
+/// Suggests the valid field whose spelling is nearest to `given`, unless none is similar.
 fn nearest<'a>(given: &str, valid: impl Iterator<Item = &'a str>) -> String {
-    let given: Vec<char> = given.chars().take(64).flat_map(char::to_lowercase).collect();
-    let scored = valid.map(|name| {
-        let longer = given.len().max(name.len());
-        (100 * edit_distance(&given, name) / longer.max(1), name)
+    let given: String = given.chars().take(64).flat_map(char::to_lowercase).collect();
+    let letters: Vec<char> = given.chars().collect();
+    let similar = valid.filter_map(|name| {
+        let percent = 100 * edit_distance(&letters, name) / letters.len().max(name.len()).max(1);
+        let (short, long) =
+            if name.len() < given.len() { (name, &*given) } else { (&*given, name) };
+        (percent <= 50 || (short.len() > 2 && long.contains(short))).then_some((percent, name))
     });
-    match scored.min() {
-        Some((..=40, name)) => format!("did you mean '{name}'?"),
-        Some((_, name)) => format!("the nearest valid field is '{name}'."),
-        None => String::new(),
-    }
+    similar.min().map(|(_, name)| format!(" (did you mean '{name}'?)")).unwrap_or_default()
 }
 
 fn edit_distance(one: &[char], other: &str) -> usize {
@@ -198,7 +197,7 @@ fn check_event(operation: &Operation) -> Result<(), Invalid> {
     let Some((name, _)) = stray else { return Ok(()) };
     let nearest = nearest(name, Field::ALL.into_iter().filter(is_stored).map(Field::as_str));
     let problem = format!(
-        "which an event does not store; {nearest} An event has only a 'stream', a 'type', 'data', \
+        "which an event does not store{nearest}; an event has only a 'stream', a 'type', 'data', \
          'metadata' and an 'expected_version', so move other content into 'data'"
     );
     Err(rejection(operation, name, problem))

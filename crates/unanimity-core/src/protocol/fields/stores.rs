@@ -81,13 +81,16 @@ impl StoreFields {
             valid.extend(own.iter().map(String::as_str));
             let advice = match reader {
                 Some((reader, _)) if self.is_built_in && reader == "check" => {
-                    "To make a change conditional, add a 'check' operation before it".to_owned()
+                    "to make a change conditional, add a 'check' operation before it".to_owned()
                 }
-                _ if own.is_empty() => "Put annotations into 'metadata'".to_owned(),
-                _ => format!("It reads '{}'; put annotations into 'metadata'", own.join("', '")),
+                _ if own.is_empty() => "put annotations into 'metadata'".to_owned(),
+                _ => format!(
+                    "it reads '{}', and you can put annotations into 'metadata'",
+                    own.join("', '")
+                ),
             };
             let problem = format!(
-                "{place}which the store '{store}' does not read for '{kind}'; {} {advice}",
+                "{place}which the store '{store}' does not read for '{kind}'{}; {advice}",
                 nearest(name, valid.into_iter())
             );
             return Err(rejection(operation, name, problem));
