@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from unanimity import (
+    InvalidRequest,
     InvalidUse,
     MemoryStore,
     Outcome,
@@ -117,7 +118,7 @@ def test_dataclasses_come_back_as_the_annotations_say() -> None:
 def test_a_guard_that_put_does_not_have_is_rejected() -> None:
     async def scenario() -> None:
         async with memory_service(["stock"]) as service:
-            with pytest.raises(unanimity.InvalidRequest, match=r"the field 'exists'.*'check'"):
+            with pytest.raises(InvalidRequest, match=r"the field 'exists'.*'check'"):
                 async with service.transaction() as tx:
                     tx.add("stock", "put", key="lamp", value=1, exists=False)
 
