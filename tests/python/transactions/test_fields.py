@@ -544,7 +544,10 @@ async def test_a_result_that_nothing_reads_fails_only_if_it_says_so(make_service
         own.operation("do")(act).compensation(respond)
     else:
         own.step(do).compensation(undo)
-    failures = [*FAILURES, *([False, "FAILED", {"status": "FAILED"}] if form == "method" else [])]
+    failures = [
+        *FAILURES,
+        *([False, "FAILED", ValueError(), {"status": "FAILED"}] if form == "method" else []),
+    ]
     steps = [{}] if kind is EVENTUAL else [{}, {"store": "b", "fails": True}]
     async with make_service({"a": own, "b": Store()}) as service:
         for number, answer in enumerate([*OBJECTS, *failures]):
