@@ -8,6 +8,7 @@ pub mod intervention;
 pub mod key;
 pub mod lock;
 pub mod notes;
+pub mod older;
 pub mod operation;
 pub mod outcome;
 pub mod privacy;

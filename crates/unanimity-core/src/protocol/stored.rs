@@ -6,6 +6,7 @@ use super::lifecycle::{REQUESTED, RESOLVED};
 use super::workflow::Outline;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::intervention::{Contradiction, Intervention};
+use crate::model::older;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -13,7 +14,6 @@ use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::workflow::census::RunFacts;
 use crate::model::workflow::dispatcher::KEYS_PREFIX;
-use crate::model::workflow::older_texts;
 use crate::model::workflow::run::{Kept, RunState, RunSummary, Trouble};
 
 /// The current state of a coordination.
@@ -175,7 +175,7 @@ impl StoredCoordination {
             Some(run) if run.batches > 0 => run.status.trouble(),
             _ => {
                 let note = self.steps.iter().find_map(|step| step.note.as_deref());
-                older_texts::trouble(note.unwrap_or_default(), &[])
+                older::texts::trouble(note.unwrap_or_default(), &[])
             }
         }
     }

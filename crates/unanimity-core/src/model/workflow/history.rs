@@ -154,7 +154,7 @@ pub enum Author {
 impl Target {
     /// Whose code it is.
     pub fn author(&self) -> Author {
-        self.author.unwrap_or_else(|| super::older_texts::author(self))
+        self.author.unwrap_or_else(|| crate::model::older::texts::author(self))
     }
 }
 
@@ -294,7 +294,7 @@ impl<V> Completion<V> {
     /// Why it was ended from outside. Without a cause, no message begins with a caller's text.
     pub fn cause(&self) -> Option<Cause> {
         let Self::Stopped { message, cause } = self else { return None };
-        cause.or_else(|| super::older_texts::cause(message))
+        cause.or_else(|| crate::model::older::texts::cause(message))
     }
 
     /// The traceback, if the function raised an error.

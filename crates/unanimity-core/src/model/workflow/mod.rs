@@ -5,7 +5,6 @@ pub mod census;
 pub mod dispatcher;
 pub mod history;
 pub mod level;
-pub mod older_texts;
 pub mod queue;
 pub mod rerun;
 pub mod run;

@@ -219,7 +219,7 @@ impl RunStatus {
     pub fn trouble(&self) -> Trouble {
         let message = self.message.as_deref().unwrap_or_default();
         let recorded = self.trouble.as_deref().cloned();
-        recorded.unwrap_or_else(|| super::older_texts::trouble(message, &self.parked))
+        recorded.unwrap_or_else(|| crate::model::older::texts::trouble(message, &self.parked))
     }
 }
 

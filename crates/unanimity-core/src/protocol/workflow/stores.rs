@@ -7,9 +7,9 @@
 use super::Workflow;
 use super::status::RETRY_HINT;
 use crate::model::ids::StoreName;
+use crate::model::older;
 use crate::model::time::Timestamp;
 use crate::model::workflow::history::{Entry, HISTORY_VERSION, StoreIdentities};
-use crate::model::workflow::older_texts;
 
 fn find(identities: &[(StoreName, Timestamp)], store: &StoreName) -> Option<Timestamp> {
     identities.iter().find(|(name, _)| name == store).map(|(_, at)| *at)
@@ -55,7 +55,7 @@ impl Workflow {
         // The operator must have seen exactly this replacement.
         let is_shown = self.replacements().any(|store| match &self.status.trouble {
             Some(trouble) => trouble.other_stores.contains(store),
-            None => self.status.message.iter().any(|it| older_texts::names_store(it, store)),
+            None => self.status.message.iter().any(|it| older::texts::names_store(it, store)),
         });
         if self.has_code() && is_shown {
             self.note(self.binding(self.stores.clone()));

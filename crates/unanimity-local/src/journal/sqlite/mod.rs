@@ -29,6 +29,7 @@ mod doorbell;
 mod error;
 mod log;
 mod long_records;
+mod older;
 mod outline;
 mod packed;
 mod queue;
@@ -368,7 +369,7 @@ impl Opening<'_> {
     /// is missing.
     fn open_log(&self, file: &Path, folder: &Path, is_partial: bool) -> Result<(View, SegmentLog)> {
         let (sizes, patience) = (self.options.segments, self.options.busy_timeout);
-        let legacy_logs = transfer::legacy_log::beside(self.links, file);
+        let legacy_logs = older::legacy_log::beside(self.links, file);
         let lacks_log = |has_segments: bool| {
             !is_partial
                 && has_segments

@@ -24,7 +24,7 @@ use crate::participants::{DeliveryCall, already};
 use super::client::Client;
 use super::gid::{Gid, PREFIX};
 use super::marker::{self, MarkerState};
-use super::receipt;
+use super::older::receipt;
 use super::statement::literal;
 use super::transaction::is_lost;
 use super::{Lease, Postgres, Scope, Store};

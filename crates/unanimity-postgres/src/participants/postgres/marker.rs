@@ -18,7 +18,6 @@ use tokio_postgres::Error;
 use super::client::Client;
 use super::delivery::is_unencodable;
 use super::gid::Gid;
-use super::receipt;
 use super::statement::literal;
 use super::step;
 use super::values::text_array;
@@ -194,11 +193,10 @@ pub(super) async fn write_abort_marker(
 ) -> Result<MarkerState, Error> {
     let (gid, id) = (literal(name), literal(&gid.id));
     let text = format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;SET LOCAL lock_timeout = 1000;{};\
+        "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;SET LOCAL lock_timeout = 1000;\
          INSERT INTO unanimity_prepared (gid, coordination_id, fenced) \
          VALUES ({gid}, {id}, true) ON CONFLICT (gid) DO NOTHING;\
-         SELECT fenced FROM unanimity_prepared WHERE gid = {gid};COMMIT",
-        receipt::lock_gid(&gid)
+         SELECT fenced FROM unanimity_prepared WHERE gid = {gid};COMMIT"
     );
     Ok(state_of(&last_row(client, &text).await?))
 }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use super::super::history::{Call, History};
 use super::matching::digest_of;
 use crate::model::ids::CoordinationId;
+use crate::model::older;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::history::{
     CHECKPOINTS, CallKind, CallNumber, Completion, Entry, Event, Key,
 };
-use crate::model::workflow::older_texts;
 use crate::model::workflow::rerun::{
     CANCEL, Cue, ENDING_KEY, EarlierCall, Fate, Inheritance, SEND, Seed,
 };
@@ -231,7 +231,7 @@ fn mark_ending(calls: &mut [EarlierCall], error: &Value) -> bool {
     // Earlier releases recorded no ending.
     let only = match failed[..] {
         [call @ EarlierCall { completion: Some(Completion::Raised { error: own, .. }), .. }] => {
-            (error.get(ENDING_KEY).is_none() && older_texts::is_same_error(own, error))
+            (error.get(ENDING_KEY).is_none() && older::texts::is_same_error(own, error))
                 .then(|| call.clone())
         }
         _ => None,
@@ -249,7 +249,7 @@ fn mark_ending(calls: &mut [EarlierCall], error: &Value) -> bool {
         last.is_fatal |= last.is_abandoned;
     }
     let recorded = error.get(ENDING_KEY).map(|it| it.get("timeout") == Some(&Value::Bool(true)));
-    recorded.unwrap_or_else(|| only.is_none() && older_texts::is_timeout(error))
+    recorded.unwrap_or_else(|| only.is_none() && older::texts::is_timeout(error))
 }
 
 /// Marks the calls that were made between a call and its compensation.

@@ -43,16 +43,7 @@ pub(crate) fn create(connection: &mut Connection) -> Result<()> {
 pub(crate) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
     if !exist(transaction)? {
         transaction.execute_batch(RUNS_STEP)?;
-        let sql = format!(
-            "SELECT {} FROM coordination_transactions \
-             WHERE instr(metadata, '\"unanimity.workflow\"')",
-            table::COLUMNS
-        );
-        for stored in
-            transaction.prepare(&sql)?.query_and_then([], |row| table::read(transaction, row))?
-        {
-            index(transaction, &stored?)?;
-        }
+        crate::journal::sqlite::older::runs::index(transaction)?;
         transaction.pragma_update(None, "user_version", SCHEMA_WITH_RUNS)?;
     }
     Ok(())

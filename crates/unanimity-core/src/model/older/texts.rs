@@ -3,11 +3,11 @@
 //! Invariant: no other code interprets these texts, and a record that has the field never gets
 //! here. The texts are stored data, so they do not follow changes of the current messages.
 
-use super::history::{Author, CANCELLED, CallKind, Cause, FUNCTION, Target};
-use super::run::{ParkedCall, Trouble};
 use crate::model::ids::StoreName;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::model::workflow::history::{Author, CANCELLED, CallKind, Cause, FUNCTION, Target};
+use crate::model::workflow::run::{ParkedCall, Trouble};
 
 /// The cause of a run's message, given its parked calls.
 pub fn trouble(message: &str, parked: &[ParkedCall]) -> Trouble {

@@ -3,28 +3,20 @@
 //!
 //! Later versions do not write receipts, because after a failover the new primary reuses the id for
 //! another transaction. Coordinations that 0.1.0 decided but did not finish have no marker, so they
-//! are resolved by transaction id. Invariant: when an abort finds nothing prepared, [`lock_gid`]
-//! also blocks a later prepare by a 0.1.0 instance that is still running during a rolling upgrade.
+//! are resolved by transaction id.
 
 use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
-use super::client::Client;
-use super::marker;
-use super::marker::MarkerState;
-use super::statement::literal;
+use super::super::client::Client;
+use super::super::marker;
+use super::super::marker::MarkerState;
+use super::super::statement::literal;
 use crate::model::outcome::Receipt;
-
-/// Returns SQL that locks the gid exclusively until the end of the transaction. Version 0.1.0 holds
-/// the same lock in shared mode while it checks for an abort marker. The query returns one row with
-/// no columns.
-pub(super) fn lock_gid(gid: &str) -> String {
-    format!("SELECT FROM pg_advisory_xact_lock(hashtextextended({gid}, 0))")
-}
 
 /// Returns the marker that a transaction would have left. `None` if it is still in progress, or so
 /// old that the server no longer knows its outcome.
-pub(super) async fn read_status(
+pub(in crate::participants::postgres) async fn read_status(
     client: &Client,
     receipt: &Receipt,
 ) -> Result<Option<MarkerState>, Error> {

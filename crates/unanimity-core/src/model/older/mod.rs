@@ -1,0 +1,3 @@
+//! Reads what earlier releases have stored.
+
+pub mod texts;
