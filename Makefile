@@ -203,11 +203,10 @@ long-newest: $(VENV)/ready
 
 # The gate of the last release, against this build. TESTS="tests/python/locks -k block" selects.
 long-released: $(VENV)/browsers-ready
-	$(BIN)/python tests/python/support/released_tests.py --jobs=$(JOBS) $(TESTS)
+	$(BIN)/python tests/python/support/released_tests.py --jobs=$(JOBS) $(or $(TESTS),tests/python/docs)
 
 long-upgrade: released
-	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py \
-		tests/python/stores/test_packed_vectors.py tests/python/sagas/test_saga_results.py
+	$(BIN)/pytest $(PYTEST_OPTIONS) --part=upgrade tests/python/journals/test_upgrade*.py
 
 long-servers:
 	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers
@@ -242,7 +241,7 @@ fix: python $(VENV)/dev-ready
 	$(BIN)/ruff check --fix $(PYTHON_SOURCES)
 	$(BIN)/ruff format $(PYTHON_SOURCES)
 
-# make released         installs the last three releases and today's older one, or ALL=1; each takes minutes the first time
+# make released         installs 0.2.0, the last release and today's other one, or ALL=1; each takes minutes the first time
 # Their wheels are built from the history, and cached outside of this folder for other clones.
 RELEASES = $(or $(shell ROTATION=$(ROTATION) UNANIMITY_TEST_ALL=$(ALL) $(PYTHON) tests/python/support/released.py),\
 	$(error cannot list the releases))

@@ -20,8 +20,7 @@
 //! one of its parts does ([`crate::journal::removal`]).
 //!
 //! Invariants: `waiting` is sorted by sequence number. The journal removes a coordination only
-//! after all of its stores have been cleared, or a year later. While any cluster member runs
-//! version 0.1.0, the cluster's journal cannot remove individual coordinations, so all are kept.
+//! after all of its stores have been cleared, or a year later.
 
 mod decisions;
 
@@ -304,8 +303,7 @@ impl History {
         // drifted.
         let until = Clock::start().now() - age;
         let removal = Policy { longer: interval * 2, is_on_demand: false };
-        let removes_by_id = self.journal.removes_by_id();
-        let cleared = self.clear_stores(until, removes_by_id.then_some(removal)).await;
+        let cleared = self.clear_stores(until, Some(removal)).await;
         if let Err(error) = &cleared {
             tracing::warn!(
                 %error,

@@ -129,6 +129,7 @@ impl Raise for JournalError {
             JournalError::Foreign { .. } => "journal.foreign",
             JournalError::Damaged { .. } => "journal.damaged",
             JournalError::NewerSchema { .. } => "journal.newer_schema",
+            JournalError::OlderProcess { .. } => "journal.older_process",
             JournalError::Moved { .. } => "journal.moved",
             JournalError::Closed => "journal.closed",
             _ => "journal.unavailable",

@@ -86,7 +86,7 @@ def quorum_findings(status: dict[str, Any]) -> Iterator[Finding]:
 
 
 def _listening_findings(members: list[dict[str, Any]]) -> Iterator[Finding]:
-    """Show where each node listens. Earlier releases do not report that."""
+    """Show where each node listens."""
     for one in members:
         if (address := one.get("listens")) is None:
             continue

@@ -1,6 +1,6 @@
 """The `doctor` checks for the prerequisites of an upgrade from an older version.
 
-The journal is not opened, because this version would migrate its tables immediately. Instead, a
+The journal is not opened, because the older version's processes may still be using it. Instead, a
 database is queried directly, and only the header of a file is read. Invariant: nothing is changed.
 """
 
@@ -19,7 +19,7 @@ from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
 from .journal import existing_journal
 from .output import size
-from .services import CLUSTER, is_in_cluster
+from .services import is_in_cluster
 
 _UPGRADE_DOC = "docs/operate/upgrade.md"
 _LONG_SECONDS = 5
@@ -79,13 +79,6 @@ _PRIVILEGES = """
     SELECT current_user::text AS own, current_schema()::text AS schema,
         coalesce(has_schema_privilege(current_schema(), 'CREATE'), false) AS may_create
 """
-_CONNECTIONS = """
-    SELECT current_setting('max_connections')::int
-            - current_setting('superuser_reserved_connections')::int - count(*)::int AS free,
-        current_setting('max_connections')::int AS most,
-        count(*) FILTER (WHERE usename = current_user AND datname = current_database())::int AS own
-    FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
-"""
 # A transaction that has read a table blocks changes to the table's definition until it ends.
 _LONG_TRANSACTIONS = """
     SELECT a.pid, a.usename::text AS role, a.application_name AS program,
@@ -121,19 +114,19 @@ _HIDDEN_TABLE = """
 
 
 def upgrade_findings(arguments: Namespace) -> Iterator[Finding]:
-    """Check table owners, privileges, connections, long transactions and versions, or the file."""
+    """Check table owners, privileges, long transactions and versions, or the file."""
     config, path = arguments.settings, arguments.journal
-    if is_in_cluster(path) or path == CLUSTER:
-        yield note(
-            "journal",
-            "the journal is in a cluster, which cannot be downgraded once all nodes are upgraded",
-            f"run `{command('backup', 'FILE')}` with the currently deployed version, then "
-            f"upgrade one node at a time; see {_UPGRADE_DOC}",
-        )
+    has_nodes = config is not None and bool(config.consensus.cluster_nodes)
+    if is_in_cluster(path):
+        has_nodes = True
     elif not is_postgres_journal(path):
         yield from _file_findings(path)
-    elif config is not None and config.consensus.cluster_nodes:
-        yield note("cluster", "upgrade the nodes one at a time", f"see {_UPGRADE_DOC}")
+    yield note(
+        "cluster" if has_nodes else "upgrade",
+        "this version cannot run next to an older one, and cannot be downgraded without a backup",
+        f"run `{command('backup', 'FILE')}` with the deployed version, stop all of its "
+        f"{'nodes' if has_nodes else 'processes'}, and then start this one; see {_UPGRADE_DOC}",
+    )
     addresses: set[str] = set()
     for database in databases_of(arguments):
         try:
@@ -176,16 +169,13 @@ def _database_findings(database: Database) -> Iterator[Finding]:
         tables = " --tables stores" if database.part == "store" else ""
         sql = f"{command('migrate')} --print-sql{tables}"
         yield warning(name, what, f"have the schema's owner run `{sql} | psql ...`")
-    yield from _connection_findings(name, database.ask(_CONNECTIONS)[0])
     for row in database.ask(_LONG_TRANSACTIONS.format(names=names, long=_LONG_SECONDS)):
         program = f" ({row['program']})" if row["program"] else ""
         what = (
             f"process {row['pid']} of '{row['role']}'{program} has been using {row['example']} "
             f"for {row['seconds']} s"
         )
-        how = (
-            "no service is blocked; the tables are migrated after that process ends its transaction"
-        )
+        how = "end that transaction before you migrate, because it can block the migration"
         yield note(name, what, how)
     if database.part == "journal" and database.has_tables():
         count = database.ask(_PROCESSES)[0]["count"]
@@ -205,21 +195,10 @@ def _owner_findings(name: str, rows: list[dict[str, Any]]) -> Iterator[Finding]:
             yield warning(
                 name,
                 f"{what}: '{row['own']}' cannot upgrade them, so services that connect as this "
-                "user will keep using the old schema",
-                f"have '{row['owner']}' run `{command('migrate')} --print-sql | psql ...`",
+                "user may not start",
+                f"once the old processes have stopped, have '{row['owner']}' run "
+                f"`{command('migrate')} --print-sql | psql ...`",
             )
-
-
-def _connection_findings(name: str, row: dict[str, Any]) -> Iterator[Finding]:
-    what = f"{row['free']} of {row['most']} connections are free, and this user holds {row['own']}"
-    if row["free"] < row["own"]:
-        yield warning(
-            name,
-            f"{what}: not enough to run old and new processes side by side",
-            "stop each old process before starting its replacement, or increase max_connections",
-        )
-    else:
-        yield ok(name, what)
 
 
 def _file_findings(path: str) -> Iterator[Finding]:

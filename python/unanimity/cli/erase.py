@@ -14,7 +14,6 @@ def erase_verb(arguments: Namespace) -> int:
     """Erase the subject and print the receipt. Returns 1 if any data remains."""
     keys = by_name(arguments.keys, "KEYS", "rows=facts.id or files=facts/{}.txt")
     options = {"subject": arguments.subject, "keys": keys, "column": arguments.column}
-    # A service of an earlier release does not know these arguments.
     options |= {name: it for name in ("checked", "confirmed") if (it := getattr(arguments, name))}
     progress.set(warn)
     found = audit(arguments, "erase", options)

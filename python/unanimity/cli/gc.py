@@ -156,7 +156,7 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
     services = all_in_cluster(arguments.journal, arguments)
     reader = services[0]
     old = reader.count_ended(age, True)
-    counts: list[int | None] = []
+    counts: list[int] = []
     if arguments.dry_run:
         stores = [{row["store"] for row in service.stores()} for service in services]
         kept = _count_kept(reader, age, stores)
@@ -165,9 +165,7 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
             counts.append(service.work("remove_old", age=age + time.monotonic() - began))
         kept = reader.count_ended(age + time.monotonic() - began, True)
     notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
-    # A service of version 0.4.0 or earlier does not report how many it has removed.
-    is_estimate = arguments.dry_run or None in counts
-    removed_count = max(0, old - kept) if is_estimate else sum(filter(None, counts))
+    removed_count = max(0, old - kept) if arguments.dry_run else sum(counts)
     return _Removal(removed_count, kept, notes, reader.status())
 
 

@@ -1,8 +1,7 @@
 """`unanimity migrate`: upgrade the tables of an older version, or print the SQL to do so.
 
-Services make the same changes automatically, provided that their user has the privileges and the
-tables are idle. Invariant: a migration never blocks a service; a table that is in use is retried
-until the timeout.
+Services make the same changes at their first start, provided that their user has the privileges.
+Invariant: nothing is changed while a process of an older release uses the journal.
 """
 
 from __future__ import annotations
@@ -34,14 +33,15 @@ def migrate_verb(arguments: Namespace) -> int:
         raise ConfigError("--original-views applies only to a journal in PostgreSQL; omit it")
     if arguments.operations_view:
         _make_operations_view(arguments.journal)
-    # Do this first, because opening the journal would make the same changes to idle tables.
-    rows = list(_changes(arguments))
     if is_in_cluster(arguments.journal):
         # Each node upgrades its own files on startup.
+        rows = list(_changes(arguments))
         status = reader_in_cluster(arguments.journal).status()
     else:
         with open_journal(arguments.journal) as reader:
-            status = reader.migrate()
+            rows = list(_changes(arguments))
+            is_refused = any(row["part"] == "journal" and "error" in row for row in rows)
+            status = reader.status() if is_refused else reader.migrate()
     if schema is not None:
         rows += _create_views(arguments.journal, schema, views)
     facts: dict[str, Any] = {"journal": status["location"], "schema": status["schema"]}

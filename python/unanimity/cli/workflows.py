@@ -6,6 +6,7 @@ import asyncio
 import json
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._base.formatting import count_of, plain
 from .._base.times import utc_time
 from .._coordination.internals import Internals
+from .._engine import JournalReader
 from .._exceptions import ConfigError
 from .._operate.control.workflow_actions import Operator
 from .._runtime.blocking import async_of
@@ -144,6 +146,16 @@ def operator_of(arguments: Namespace) -> Operator:
     return Operator((), partial(in_own_service, arguments.journal, settings=arguments.settings))
 
 
+def _reading_only(journal: str) -> AbstractContextManager[Reader]:
+    """Open a journal without joining its processes, which may be those of an older release."""
+    if is_in_cluster(journal):
+        return open_reader(journal)
+    reader = JournalReader.read_only(existing_journal(journal))
+    if (missing := reader.missing()) is not None:
+        warn(missing)
+    return closing(reader)
+
+
 def check_workflows_verb(arguments: Namespace) -> int:
     """Check all open runs and schedules against the current code. Returns 1 if any does not fit."""
     service = async_of(load_service(arguments.service))
@@ -162,7 +174,7 @@ def check_workflows_verb(arguments: Namespace) -> int:
         )
         return [one async for one in found]
 
-    with open_reader(journal) as reader:
+    with _reading_only(journal) as reader:
         checked = asyncio.run(check(reader))
         schedules = list(check_schedules(reader, workflows, ignores_others=arguments.ignore_others))
     bad = [(run, problem) for run, problem in checked if problem is not None]

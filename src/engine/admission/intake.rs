@@ -125,7 +125,6 @@ impl Core {
             return refuse(&request, waiter, "request.invalid", too_large(bytes_max));
         }
         if request.is_workflow_run()
-            && self.packs_floats()
             && let Some(arguments) = Arc::make_mut(&mut request).arguments_mut()
         {
             arguments.pack_for_run();
@@ -186,19 +185,6 @@ impl EngineState {
             }
             let code = "request.other_lock_manager";
             return refuse(&submission.request, submission.waiter, code, message);
-        }
-        if core.services.is_unreadable_for_others(&submission.request) {
-            if !submission.has_compared_services {
-                return core.resubmit_after_comparing(submission);
-            }
-            let message = "every operation requires a 'type' while a process of an older release \
-                uses the journal; add one, or finish the upgrade first";
-            return refuse(
-                &submission.request,
-                submission.waiter,
-                "request.invalid",
-                message.into(),
-            );
         }
         if let Err(refusal) = core.choose_last_resource(&mut submission.request) {
             return core.refresh_usage_or_reject(submission, refusal);

@@ -9,12 +9,12 @@ use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::events::BusEvent;
 use crate::journal::{Journal, JournalError, JournalReply, StoredCoordination};
+use crate::model::generation::Generation;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
-use crate::model::workflow::level::Level;
 use crate::protocol::choreography::Route;
 use crate::protocol::operator;
 
@@ -60,7 +60,8 @@ pub fn with_hops(
     reply: JournalReply<StoredCoordination>,
 ) {
     // A finished saga of an earlier release stays as that release has reported it.
-    let is_past = stored.completed_at.is_some() && stored.owner.level() <= Level::LOANS;
+    let is_past =
+        stored.completed_at.is_some() && stored.owner.generation() < Generation::WHOLE_SAGAS;
     if is_past || !is_choreographed(&stored.request) {
         return reply.send(Ok(stored));
     }

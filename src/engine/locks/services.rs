@@ -16,9 +16,8 @@ use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{JournalError, ServiceEntry};
-use crate::model::ids::{InstanceId, StoreName};
+use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
-use crate::model::workflow::level::Level;
 use crate::participants::SUBCLASS_IDENTITY;
 use crate::protocol::service_record::ServiceRecord;
 use crate::protocol::stepping_aside::can_relieve;
@@ -48,17 +47,9 @@ struct Findings {
     protected: BTreeMap<StoreName, String>,
     /// The other lock managers that have been logged.
     logged: BTreeSet<String>,
-    /// The lowest feature level of the live processes.
-    level: Option<Level>,
 }
 
 impl Services {
-    /// Whether a live process would take the record of this request for damage.
-    pub(crate) fn is_unreadable_for_others(&self, request: &CoordinationRequest) -> bool {
-        request.operations.iter().any(|operation| operation.kind.is_empty())
-            && lock(&self.0).level.is_some_and(|level| level < Level::UNTYPED_OPERATIONS)
-    }
-
     /// Whether another service is healthy, and has these stores.
     pub(crate) fn can_relieve(&self, stores: &[StoreName]) -> bool {
         let findings = lock(&self.0);
@@ -127,24 +118,6 @@ async fn watch(core: Weak<Core>) {
 }
 
 impl Core {
-    /// Takes the level from a new list of the live processes.
-    pub(crate) fn found_alive(&self, alive: &[InstanceId]) {
-        let level = Level::lowest_of(alive);
-        lock(&self.services.0).level = Some(level);
-        self.ports.journal.allow_results_in_records(level >= Level::RESULTS_IN_RECORDS);
-    }
-
-    /// Whether everything that reads the journal is known to understand packed lists of floats.
-    pub(crate) fn packs_floats(&self) -> bool {
-        let level = lock(&self.services.0).level;
-        level >= Some(Level::PACKED_FLOATS) && self.ports.journal.accepts_packed_floats()
-    }
-
-    /// Whether no live process is known that would drop the messages of joining starts.
-    pub(crate) fn lends_messages(&self) -> bool {
-        lock(&self.services.0).level.is_none_or(|level| level >= Level::LOANS)
-    }
-
     fn own_record(&self) -> Option<ServiceRecord> {
         let mut own = self.ports.options.service.clone()?;
         own.space = self.ports.locks.as_ref()?.token_space().map(|space| space.to_string());
@@ -159,11 +132,6 @@ impl Core {
     /// Returns whether another service must yield to this one.
     async fn compare_services(&self) -> Result<bool, JournalError> {
         let Some(own) = self.own_record() else { return Ok(false) };
-        // A process of an earlier release may start at any time.
-        if let Some(runs) = self.ports.journal.runs() {
-            let alive = answer_of(|reply| runs.instances(reply)).await?;
-            self.found_alive(&alive);
-        }
         let is_recorded = lock(&self.services.0).recorded.as_ref() == Some(&own);
         let text = if is_recorded { None } else { serde_json::to_string(&own).ok() };
         let entries = answer_of(|reply| self.ports.journal.services(text, reply)).await?;
@@ -198,11 +166,6 @@ impl Core {
 }
 
 impl Coordinator {
-    /// Whether a new request may have packed lists of floats.
-    pub fn packs_floats(&self) -> bool {
-        self.core.packs_floats()
-    }
-
     /// The owner of this journal's locks, as text. A transaction's block locks its keys under it.
     pub fn lock_owner(&self) -> String {
         self.core.lock_owner().to_string()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::base::reply::Reply;
 use crate::journal::runs::RunSupport;
 use crate::journal::{Answer, Append, JournalError};
-use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::ids::CoordinationId;
 use crate::model::notes::SCHEDULE_KEY;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -179,9 +179,7 @@ impl Core {
 impl Coordinator {
     /// Sends a message to a workflow run. Responds with false if the run has finished.
     pub fn send(&self, run: CoordinationId, id: Text, mut body: MessageBody, reply: SendReply) {
-        if let MessageBody::Value { value, .. } = &mut body
-            && self.core.packs_floats()
-        {
+        if let MessageBody::Value { value, .. } = &mut body {
             value.pack_for_run();
         }
         let same_run = run.clone();
@@ -208,22 +206,5 @@ impl Coordinator {
     /// See [`crate::journal::runs::Runs::sends_to_joined_starts`].
     pub fn sends_to_joined_starts(&self) -> Option<u64> {
         self.core.ports.journal.runs()?.sends_to_joined_starts()
-    }
-
-    /// Wakes a suspended run for an older release, which has stored a message in its own format.
-    pub fn wake_for_older_release(&self, id: CoordinationId, reply: EngineReply<()>) {
-        let (this, run) = (self.clone(), id.clone());
-        let wake = Reply::new(move |found: Result<Option<Found>, EngineError>| match found {
-            Ok(Some(Found { stored, .. })) if stored.is_asleep() && stored.run.is_none() => {
-                let (epoch, at) = (stored.epoch + 1, this.core.clock.now());
-                let record = Record::Adopted { owner: InstanceId::nobody(), epoch };
-                let append = Append::forced(run.clone(), epoch, at, record);
-                this.core.ports.journal.append(&mut vec![append]);
-                // Check again, because its suspension may have been extended concurrently.
-                this.wake_for_older_release(run, reply);
-            }
-            found => reply.send(found.map(drop)),
-        });
-        self.core.find_stored(&id, wake);
     }
 }

@@ -17,7 +17,6 @@ use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, REGISTRY, queue_id, workflow_of};
-use crate::model::workflow::level::Level;
 use crate::model::workflow::queue::{Declaration, KeyParameter, Signature};
 use crate::model::workflow::run::{Message as RunMessage, MessageBody, RunLog};
 use crate::protocol::workflow::dispatch::Roster;
@@ -167,10 +166,6 @@ impl Core {
         let with_log = self.reply(|core, log: Result<Option<RunLog>, JournalError>| {
             let with_instances =
                 core.reply(|core, alive: Result<Vec<InstanceId>, JournalError>| {
-                    // A process of an earlier release may have been restarted.
-                    if let Ok(alive) = &alive {
-                        core.found_alive(alive);
-                    }
                     let roster =
                         log.and_then(|log| Ok(Roster::of(&log.unwrap_or_default(), alive?)));
                     respond.send(roster.map(|it| core.found_roster(it)).map_err(Into::into));
@@ -192,12 +187,11 @@ impl Core {
         let is_lost = registered.as_ref() != own.workers.get(instance).map(|it| &it.workflows);
         let has_declared = self.runs.has_declared.load(Ordering::SeqCst)
             && self.runs.has_sent_limits.load(Ordering::SeqCst);
-        // The registry drops a process that seems dead, and an older release drops what it does
-        // not know.
-        if is_lost && has_declared && !is_registering && !roster.has_unlisted {
+        // The registry drops a process that seems dead.
+        if is_lost && has_declared && !is_registering {
             self.register();
         }
-        roster.has_unlisted |= own.has_unlisted;
+        roster.has_unlisted = own.has_unlisted;
         self.rosters.has_peers.store(!roster.workers.is_empty(), Ordering::Relaxed);
         roster.workers.extend(own.workers.clone());
         let roster = Arc::new(roster);
@@ -229,17 +223,6 @@ impl Core {
 }
 
 impl Coordinator {
-    /// Responds with the lowest feature level among the live processes.
-    pub fn lowest_level(&self, reply: EngineReply<Level>) {
-        let lowest = |alive: Result<Vec<InstanceId>, JournalError>| -> Result<Level, EngineError> {
-            Ok(Level::lowest_of(&alive?))
-        };
-        match self.core.runs_port() {
-            Ok(runs) => runs.instances(reply.from_answer(lowest)),
-            Err(error) => reply.send(Err(error)),
-        }
-    }
-
     /// Responds with whether a live process may have this workflow. With `warns`, logs if none has.
     pub fn has_worker(&self, workflow: String, warns: bool, reply: EngineReply<bool>) {
         self.core.read_roster(self.core.reply(move |core, roster: Result<Arc<Roster>, _>| {

@@ -18,7 +18,6 @@ use crate::journal::JournalError;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{OpenCoordination, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::notes::OPTIONS_KEY;
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
@@ -99,10 +98,6 @@ fn has_store(open: &OpenCoordination, store: &StoreName) -> bool {
 
 pub(crate) fn no_runs(support: Option<&RunSupport>) -> String {
     match support {
-        Some(RunSupport::OlderProcess(name)) => format!(
-            "the journal is still open in an older release of unanimity ({name}), which runs all \
-             workflows until it stops; finish the upgrade"
-        ),
         Some(RunSupport::Missing(reason)) => reason.clone(),
         _ => "this journal cannot store workflow runs".to_owned(),
     }
@@ -209,21 +204,14 @@ impl Core {
             return Err(format!("store '{}' is not a workflow", request.stores[0]));
         }
         let runs = self.ports.journal.runs().ok_or_else(|| no_runs(None))?;
-        let can_record = runs.is_enabled();
-        if let Some(RunSupport::Missing(reason)) =
-            lock(&self.runs.obstacle).as_ref().filter(|_| !can_record)
-        {
-            return Err(reason.clone());
-        }
-        if !can_record && request.metadata.get(OPTIONS_KEY).is_some() {
-            // An older release would ignore the options.
+        if !runs.is_enabled() {
             return Err(no_runs(lock(&self.runs.obstacle).as_ref()));
         }
         // Each process polls once per interval.
         let wake_lead_time = self.ports.options.recovery_interval * 2 + Duration::from_secs(1);
         let (shares_first_sync, has_chains) = (runs.accepts_before_sync(), runs.writes_chains());
         let settings = *lock(&self.runs.settings);
-        Ok(Settings { wake_lead_time, shares_first_sync, has_chains, can_record, ..settings })
+        Ok(Settings { wake_lead_time, shares_first_sync, has_chains, ..settings })
     }
 
     /// The time of runs: the wall clock, and the time that a test has skipped.
@@ -380,11 +368,9 @@ impl Core {
 }
 
 impl Entry {
-    /// Tells a run's machine whether its next step may suspend it, and write compact values.
+    /// Tells a run's machine whether its next step may suspend it.
     pub(crate) fn update_permissions(&mut self, core: &Core) {
         if let Some(run) = self.machine.run_mut() {
-            run.allow_compact_values(core.packs_floats());
-            run.allow_loans(core.lends_messages());
             let can_leave =
                 core.keeps_sleepers.load(Ordering::Relaxed) && lock(&core.runs.skipped).is_zero();
             run.allow_suspension(match (can_leave, self.end_waiters.is_empty()) {
@@ -510,12 +496,18 @@ impl Coordinator {
         self.core.are_runs_enabled()
     }
 
-    /// Upgrades the journal for workflow runs, if that is possible now.
+    /// Prepares the journal for workflow runs, if that is possible now.
     pub fn enable_runs(&self, reply: EngineReply<RunSupport>) {
-        match self.core.runs_port() {
-            Ok(runs) => runs.enable(reply.from_answer(|support| Ok(support?))),
-            Err(error) => reply.send(Err(error)),
-        }
+        let runs = match self.core.runs_port() {
+            Ok(runs) => runs,
+            Err(error) => return reply.send(Err(error)),
+        };
+        runs.enable(self.core.reply(|core, support: Result<RunSupport, JournalError>| {
+            if let Ok(missing @ RunSupport::Missing(_)) = &support {
+                *lock(&core.runs.obstacle) = Some(missing.clone());
+            }
+            reply.send(support.map_err(Into::into));
+        }));
     }
 
     /// Reads the history and the messages of a run. `None` if there is no such coordination.

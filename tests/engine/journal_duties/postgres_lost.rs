@@ -153,7 +153,7 @@ fn what_cannot_be_opened_is_refused_with_what_where_and_how_to_mend_it() {
     words.push(refusal(&user, plain()).to_string());
     cluster.run(&database, "UPDATE unanimity_journal_schema SET version = 99");
     let newer = refusal(&cluster.dsn(&database), plain());
-    assert!(matches!(newer, JournalError::NewerSchema { found: 99, known: 2, .. }), "{newer}");
+    assert!(matches!(newer, JournalError::NewerSchema { found: 99, known: 3, .. }), "{newer}");
     words.extend([absent.to_string(), foreign.to_string(), newer.to_string()]);
     for words in &words {
         assert!(words.contains("127.0.0.1:") && words.contains("database '"), "{words}");

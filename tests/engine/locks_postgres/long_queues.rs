@@ -142,14 +142,12 @@ fn locks_postgres_a_long_queue_is_served_in_its_order_and_its_holder_loses_nothi
 }
 
 #[test]
-fn locks_postgres_functions_of_an_older_release_work_until_they_can_be_replaced() {
+fn locks_postgres_functions_of_an_older_release_are_replaced_at_the_first_start() {
     let database = TestDatabase::open();
     let run = |text: &str| database.cluster.run(&database.database, text);
     run("CREATE TABLE unanimity_schema (version integer NOT NULL); \
          INSERT INTO unanimity_schema VALUES (1)");
     run(include_str!("../../python/support/samples/locks-1.sql"));
-    // Hold the table lock that a long backup would.
-    run("BEGIN; LOCK TABLE distributed_locks IN ACCESS SHARE MODE; PREPARE TRANSACTION 'backup'");
     let (one, other) = (database.manager(), database.manager());
     let held = one.acquire(request("r", Shared, "a")).unwrap();
     let beside = other.acquire(request("r", Shared, "b")).unwrap();
@@ -159,11 +157,6 @@ fn locks_postgres_functions_of_an_older_release_work_until_they_can_be_replaced(
     assert!(other.release(&beside, "b"));
     let upgraded = super::answer(&upgrade).unwrap();
     let renewed = "SELECT to_regprocedure('unanimity_lock_revision()') IS NOT NULL";
-    assert_eq!(run(renewed)[0][0].as_deref(), Some("f"));
-    run("ROLLBACK PREPARED 'backup'");
-    // The next process replaces the functions while others use them.
-    let third = database.manager();
-    third.acquire(request("s", Exclusive, "d")).unwrap();
     assert_eq!(run(renewed)[0][0].as_deref(), Some("t"));
     assert!(one.release(&held, "a") && one.release(&upgraded, "a"));
     super::answer(&writer).unwrap();

@@ -1,7 +1,6 @@
-"""Migrating the tables of an older version blocks no other client, and respects privileges.
+"""Migrating the tables of an older version waits for no other client, and respects privileges.
 
-The old tables are created by the released statements of version 1. Invariant: a service works
-before, during and after the migration.
+The old tables are created by the released statements of version 1.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ RELEASED = {
     "unanimity_journal_schema": "tests/python/support/samples/postgres-journal-1.sql",
     "unanimity_bus_schema": "tests/python/support/samples/postgres-bus-1.sql",
 }
-CHANGED = {"distributed_locks", "coordination_transactions", "bus_lines"}
+CHANGED = {"distributed_locks", "journal_instances", "bus_lines"}
 
 
 def cli(*arguments: str) -> tuple[int, str, str]:
@@ -50,6 +49,7 @@ def database(postgres: PostgresCluster) -> str:
     for table, file in RELEASED.items():
         version = f"CREATE TABLE {table} (version integer); INSERT INTO {table} VALUES (1);"
         postgres.query(name, version + (ROOT / file).read_text(encoding="utf-8"))
+    postgres.query(name, "INSERT INTO journal_meta VALUES ('cluster', 'old')")
     postgres.query(name, "CREATE TABLE work (id text)")
     return name
 
@@ -121,7 +121,7 @@ def tables(dsn: str, *arguments: str) -> dict[str, str]:
 
 
 @pytest.mark.long
-def test_a_service_starts_and_works_while_somebody_reads_all_tables(
+def test_a_migration_gives_up_while_somebody_reads_all_tables(
     postgres: PostgresCluster, database: str
 ) -> None:
     dsn = postgres.dsn(database)
@@ -129,19 +129,16 @@ def test_a_service_starts_and_works_while_somebody_reads_all_tables(
     with psycopg.connect(dsn) as reader:
         # As pg_dump does.
         reader.execute(f"LOCK TABLE {names} IN ACCESS SHARE MODE")
-        asyncio.run(serve(dsn, "while-it-reads"))
-        assert asyncio.run(append(dsn, "opened")).success
+        with pytest.raises(UnanimityError, match=r"long-running transaction.*--print-sql"):
+            asyncio.run(serve(dsn, "while-it-reads"))
         code, _, err = cli("migrate", "--journal", dsn, "--wait", "0.5")
         assert code == 1 and "is in use by a long-running transaction" in err
         code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
         assert code == 0 and "schema version 1" in out, out
     changed = {table for table, state in tables(dsn).items() if state == "changed"}
-    assert changed <= CHANGED and "coordination_transactions" in changed
+    assert changed >= CHANGED
     store = ("--store", f"shop=postgres:{dsn}")
-    # The service has no outbox, but the migration creates the table for later use.
-    assert {table for table, state in tables(dsn, *store).items() if state == "changed"} == {
-        "unanimity_outbox"
-    }
+    assert tables(dsn, *store)["unanimity_outbox"] == "changed"
     assert set(tables(dsn, *store).values()) == {"up to date"}
     asyncio.run(serve(dsn, "afterwards"))
 
@@ -158,10 +155,8 @@ def test_a_service_works_with_tables_of_another_role_which_can_upgrade_them(
         f"GRANT CREATE ON SCHEMA public TO {role}",
     )
     dsn = postgres.dsn(database).replace("postgres@", f"{role}@")
-    asyncio.run(serve(dsn, "before"))
-    refused = asyncio.run(append(dsn, "opened"))
-    assert refused.outcome is Outcome.REFUSED and refused.error_message is not None
-    assert "unanimity migrate --print-sql" in refused.error_message
+    with pytest.raises(UnanimityError, match="unanimity migrate --print-sql"):
+        asyncio.run(serve(dsn, "before"))
     code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
     assert code == 0 and "belong to 'postgres'" in out and "--print-sql" in out, out
     code, _, err = cli("migrate", "--journal", dsn)
@@ -216,19 +211,18 @@ def test_a_role_that_cannot_create_the_tables_of_workflows_is_told_what_to_do(
     assert postgres.query(database, runs) == [["granted"]]
 
 
-def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
+def test_migrate_creates_the_tables_of_workflows_and_raises_the_version(
     postgres: PostgresCluster, database: str
 ) -> None:
-    """An older release can open the journal until a service has used workflows."""
     dsn, version = postgres.dsn(database), "SELECT version FROM unanimity_journal_schema"
     assert tables(dsn)["workflow_runs"] == "changed"
-    assert postgres.query(database, version) == [["1"]]
+    assert postgres.query(database, version) == [["3"]]
     assert asyncio.run(run_workflow(dsn, "first")) == "first"
     postgres.query(database, cli("migrate", "--print-sql")[1])
     assert set(tables(dsn).values()) == {"up to date"}
-    assert postgres.query(database, version) == [["2"]]
+    assert postgres.query(database, version) == [["3"]]
     code, out, _ = cli("doctor", "--journal", dsn)
-    assert code == 0 and "schema version 2" in out, out
+    assert code == 0 and "schema version 3" in out, out
     assert postgres.query(database, "SELECT to_regclass('unanimity_prepared') IS NULL") == [["t"]]
 
 

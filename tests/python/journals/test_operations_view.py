@@ -1,4 +1,4 @@
-"""A journal file of version 7 stays readable, and the upgrade guide's script undoes the upgrade."""
+"""A journal file of version 7 stays readable, and the guide's script undoes its view."""
 
 import re
 import sqlite3
@@ -39,16 +39,16 @@ def journal(tmp_path):
     return path
 
 
-async def test_a_journal_of_version_7_can_be_used_and_downgraded(journal):
+async def test_a_journal_of_version_7_is_migrated_and_its_view_can_be_undone(journal):
     await write(journal, "new")
     rows = query(journal, OPERATIONS)
     assert [row[0] for row in rows] == ["before:0", "before:1", "after:0", "after:1", "new:0"]
     assert {row[6] for row in rows} == {"completed"}
 
-    guide = (ROOT / "docs" / "operate" / "upgrade-earlier.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "operate" / "file-journal.md").read_text(encoding="utf-8")
     [script] = re.findall(r"```sql\n(BEGIN;[^`]*earlier_operations[^`]*)```", guide)
     run_script(journal, script)
-    assert query(journal, "PRAGMA user_version") == [(6,)]
+    assert query(journal, "PRAGMA user_version") == [(8,)]
     assert query(journal, OPERATIONS) == rows
     await write(journal, "later")
     assert query(journal, OPERATIONS)[:-1] == rows
@@ -57,7 +57,7 @@ async def test_a_journal_of_version_7_can_be_used_and_downgraded(journal):
 async def test_an_operator_makes_the_view_while_a_service_runs(tmp_path):
     journal = tmp_path / "journal.db"
     async with CoordinationService({"a": MemoryStore()}, journal=journal) as service:
-        assert run_json("migrate", "--operations-view", "--journal", str(journal))["schema"] == 7
+        assert run_json("migrate", "--operations-view", "--journal", str(journal))["schema"] == 8
         async with service.transaction("7") as tx:
             tx.on("a").put("key", 1)
     as_text = "coordination_id = 7 AND sequence_number = '0' AND retry_count = '0'"

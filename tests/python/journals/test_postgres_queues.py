@@ -19,7 +19,6 @@ from unanimity._engine import COMPACT_TOPIC
 from waiting import PATIENCE, until
 
 QUEUE = "unanimity.queue/work"
-OLDER_INSTANCE = "0123456789ab72756e31000000000000"
 calls = Counter()
 
 
@@ -252,27 +251,6 @@ async def test_a_replaced_owner_returns_the_recorded_result(postgres, database):
         assert await result == 1
 
 
-async def test_a_queue_has_no_tail_while_an_older_release_is_running(postgres, database):
-    async with service_on(postgres, database) as service:
-        await repeat(service, queued, 3)
-        assert min(tail_of(postgres, database)) > 0
-        postgres.query(
-            database,
-            "INSERT INTO journal_instances (instance_id, lock_key, machine, process) "
-            f"VALUES ('{OLDER_INSTANCE}', 0, '', '')",
-        )
-        for _ in range(3):
-            assert tail_of(postgres, database) == (0, 0)
-            await repeat(service, queued, 1)
-        postgres.query(database, "DELETE FROM journal_instances WHERE lock_key = 0")
-
-        async def has_tail():
-            await repeat(service, queued, 1)
-            return min(tail_of(postgres, database)) > 0
-
-        await until(has_tail)
-
-
 async def test_other_processes_and_backups_see_the_tail_of_a_queue(postgres, database, tmp_path):
     @durable.workflow(queue=durable.Queue("work", max_per_key=1), key="key")
     async def held(key: str, is_first: bool):
@@ -297,7 +275,7 @@ async def test_other_processes_and_backups_see_the_tail_of_a_queue(postgres, dat
     assert not command(
         "restore", str(tmp_path / "copy"), "--journal", postgres.dsn(restored)
     ).returncode
-    assert tail_of(postgres, restored) == (0, 0)
+    assert min(tail_of(postgres, restored)) > 0
     async with CoordinationService({}, journal=postgres.dsn(restored), workflows=[held]) as service:
         await service.send("a", "go")
         assert [await service.get_workflow(id).result() for id in "bc"] == ["key", "key"]

@@ -1,7 +1,7 @@
-"""This version and an earlier release work side by side, and take over from each other.
+"""This version finishes the work that an earlier release has left.
 
-Both run `upgrade_worker.py`. Each is killed in the middle of its work, and the other version
-finishes that work. Invariant: every process started here is killed at the end.
+Both run `upgrade_worker.py`. The earlier one is killed in the middle of its work. Invariant: every
+process started here is killed at the end.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from released import FIRST, TESTED, WITH_SAGA_RUNS, needs, released_python
+from released import FIRST, SECOND, TESTED, released_python
 from servers.postgres_cluster import PostgresCluster
-from suite import EXHAUSTIVE, SUPPORT, rotated
+from suite import EXHAUSTIVE, rotated
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl
 from unanimity.stores import PostgresStore
-from upgrade.upgrade_shop import NEW, PATIENCE_SECONDS, Shop, make_shop, three_nodes
-from upgrade.upgrade_workflows import PARTS, ended, fails, sleeps
+from upgrade.upgrade_shop import NEW, Shop, make_shop, three_nodes
+from upgrade.upgrade_workflows import PARTS, ended, fails
 
 pytestmark = pytest.mark.long("upgrade")
 
@@ -61,85 +61,35 @@ def shop(request: pytest.FixtureRequest, server: PostgresCluster, tmp_path: Path
     return make_shop(server, tmp_path, place)
 
 
-@pytest.mark.parametrize("kind", ["transaction", "saga"])
-def test_each_version_finishes_what_the_other_one_has_left(
-    old: Path, shop: Shop, kind: str
-) -> None:
-    for number in range(ROUNDS):
-        first, second = (NEW, old) if number % 2 == 0 else (old, NEW)
-        shop.work_and_kill(first, f"Zürich-{number}", kinds=[kind])
-        shop.finish(second)
-        shop.check()
-
-
-def test_both_versions_work_side_by_side_while_each_is_killed(old: Path, shop: Shop) -> None:
-    kinds = ["transaction", "saga"]
-    with shop.start(old, prefix="Köln", kinds=kinds), shop.start(NEW, prefix="Łódź", kinds=kinds):
-        for number in range(ROUNDS):
-            shop.work_and_kill(NEW if number % 2 else old, f"Київ-{number}", kinds=kinds)
+def test_open_transactions_and_sagas_are_finished(old: Path, shop: Shop) -> None:
+    shop.work_and_kill(old, "Zürich", kinds=["transaction", "saga"])
     shop.finish(NEW)
     shop.check()
 
 
-def test_no_event_is_lost_when_versions_share_a_group_and_are_killed(old: Path, shop: Shop) -> None:
-    """An old process also opens the bus again after a new one has used it."""
-    for number in range(ROUNDS):
-        python = NEW if number % 2 == 0 else old
+def test_no_event_of_a_group_is_lost(old: Path, shop: Shop) -> None:
+    for python in (old, NEW):
         enough = shop.handled() + 50
-        with shop.start(python, prefix=f"Genève-{number}", kinds=["event"]) as process:
+        with shop.start(python, prefix=f"Genève-{python == NEW}", kinds=["event"]):
             shop.until(partial(shop.has_handled, enough), "it handles events")
-            process.kill()
-    with shop.start(old, kinds=["event"], is_last=True) as process:
+    with shop.start(NEW, kinds=["event"], is_last=True) as process:
         shop.line(process, "finished")
 
 
-def test_streams_that_both_versions_append_to_lose_no_event_and_have_no_gap(
+def test_streams_lose_no_event_and_have_no_gap(
     old: Path, server: PostgresCluster, tmp_path: Path
 ) -> None:
     shop = make_shop(server, tmp_path, str(tmp_path / "journal.db"))
     appended = partial(shop.lines, "appended")
-    with (
-        shop.start(old, prefix="Genève", kinds=["stream"]),
-        shop.start(NEW, prefix="Zürich", kinds=["stream"]),
-    ):
-        for number in range(ROUNDS):
-            python, enough = NEW if number % 2 else old, len(appended()) + 20
-            with shop.start(python, prefix=f"Gdańsk-{number}", kinds=["stream"]) as process:
-                shop.until(lambda enough=enough: len(appended()) >= enough, "it appends")
-                process.kill()
     for python in (old, NEW):
-        with shop.start(python, kinds=["stream"], is_last=True) as process:
-            shop.line(process, "finished")
-    applied = [int(position) for position in shop.lines("applied")]
-    assert applied == list(range(1, len(applied) + 1))
-    assert len(applied) >= len(appended()) >= 20 * ROUNDS
-
-
-@needs(FIRST)
-def test_events_are_kept_in_a_database_that_the_older_version_goes_on_using(
-    server: PostgresCluster, tmp_path: Path
-) -> None:
-    """Version 0.1.0 has no event sourcing there."""
-    old = released_python(FIRST)
-    shop = make_shop(server, tmp_path, server.dsn(server.create_database()))
-    appended = partial(shop.lines, "appended")
-    with shop.start(old, prefix="Genève"), shop.start(NEW, prefix="Zürich", kinds=["stream"]):
-        for number in range(ROUNDS):
-            enough = len(appended()) + 20
-            with shop.start(NEW, prefix=f"Gdańsk-{number}", kinds=["stream"]) as process:
-                shop.until(lambda enough=enough: len(appended()) >= enough, "it appends")
-                process.kill()
-        shop.until(partial(shop.has_rows, len(shop.rows(shop.a)) + 20), "the old one works")
-        # An old process that starts now finds the new tables.
-        shop.work_and_kill(old, "Köln")
+        enough = len(appended()) + 20
+        with shop.start(python, prefix=f"Gdańsk-{python == NEW}", kinds=["stream"]):
+            shop.until(lambda enough=enough: len(appended()) >= enough, "it appends")
     with shop.start(NEW, kinds=["stream"], is_last=True) as process:
         shop.line(process, "finished")
     applied = [int(position) for position in shop.lines("applied")]
     assert applied == list(range(1, len(applied) + 1))
-    assert len(applied) >= len(appended()) >= 20 * ROUNDS
-    # Finish what the killed processes have prepared.
-    shop.finish(NEW)
-    assert server.prepared() == []
+    assert len(applied) >= len(appended()) >= 40
 
 
 def test_a_lock_that_one_version_holds_excludes_the_other_one(
@@ -170,7 +120,7 @@ def test_a_lock_that_one_version_holds_excludes_the_other_one(
     assert cut_short <= ROUNDS
 
 
-def test_a_cluster_is_upgraded_node_after_node_while_it_works(
+def test_the_open_work_of_a_cluster_is_finished(
     old: Path, server: PostgresCluster, tmp_path: Path
 ) -> None:
     shop = make_shop(server, tmp_path, "")
@@ -189,19 +139,10 @@ def test_a_cluster_is_upgraded_node_after_node_while_it_works(
             return begun
 
         processes = begin(old)
-        for node, options in nodes.items():
-            before = len(shop.rows(shop.a))
-            shop.until(partial(shop.has_rows, before + 20), "the cluster works")
-            processes[node].kill()
-            if node == "x":
-                # A node can be downgraded as long as another node runs the old version.
-                for python in (NEW, old):
-                    with shop.start(python, node=options, prefix=f"Gdańsk-{python == NEW}"):
-                        pass
-            again = shop.start(NEW, node=options, prefix=f"Łódź-{node}")
-            processes[node] = running.enter_context(again)
+        shop.until(partial(shop.has_rows, 20), "the cluster works")
         for process in processes.values():
             process.kill()
+            process.wait()
         for process in begin(NEW, is_last=True).values():
             shop.line(process, "finished")
     assert shop.rows(shop.a) == shop.rows(shop.b)
@@ -267,14 +208,6 @@ def wait_for_runs(shop: Shop, prefix: str) -> None:
     shop.until(have_ended, f"runs of {prefix} end")
 
 
-def stored_runs(shop: Shop) -> list[dict[str, Any]]:
-    reader = JournalReader(shop.journal, False)
-    try:
-        return reader.list_runs({"limit": 100_000})
-    finally:
-        reader.close()
-
-
 def check_runs(shop: Shop) -> None:
     """Check that each run has ended as its code says, and has never gone back to a step."""
     outcomes = json.loads((shop.folder / "outcomes").read_text(encoding="utf-8"))
@@ -292,36 +225,16 @@ def check_runs(shop: Shop) -> None:
     assert "anual intervention" not in shop.log(), shop.log()
 
 
-@needs(WITH_SAGA_RUNS)
-def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
-    old = released_python(WITH_SAGA_RUNS)
-    with contextlib.ExitStack() as running:
-        last_old = running.enter_context(shop.start(old, prefix="Köln", **WORKFLOW))
-        running.enter_context(shop.start(NEW, prefix="Łódź", **WORKFLOW))
-        for number in range(ROUNDS):
-            prefix = f"Київ-{number}"
-            with shop.start(NEW if number % 2 else old, prefix=prefix, **WORKFLOW):
-                wait_for_runs(shop, prefix)
+with_runs = pytest.mark.parametrize(
+    "old", [it for it in TESTED if it not in (FIRST, SECOND)], indirect=True
+)
 
-        def suspended() -> list[str]:
-            """The suspended runs to which no process sends messages yet."""
-            asleep = (it["id"] for it in stored_runs(shop) if it["state"] == "asleep")
-            return [id for id in asleep if sleeps(id) and id not in found[:1]]
 
-        found: list[str] = []
-        shop.until(lambda: found.extend(suspended()) or bool(found), "a run is suspended")
-        # A message from the new release wakes a run for the old one.
-        asyncio.run(send_parts(shop.journal, found[0]))
-        shop.until(lambda: found[0] in ended(shop.lines("steps")), "the suspended run ends")
-        shop.until(lambda: bool(suspended()), "another run is suspended")
-        assert not any(it["is_recorded"] for it in stored_runs(shop))
-        last_old.kill()
-        for number in range(2):
-            with shop.start(NEW, prefix=f"Gdańsk-{number}", **WORKFLOW):
-                wait_for_runs(shop, f"Gdańsk-{number}")
-    with shop.spawn(old, is_last=True, **WORKFLOW) as refused:
-        assert refused.wait(PATIENCE_SECONDS) != 0
-        assert refused.stdout is not None and "serves" not in refused.stdout.read()
+@with_runs
+def test_open_runs_are_finished(old: Path, shop: Shop) -> None:
+    for python, prefix in ((old, "Köln"), (NEW, "Łódź")):
+        with shop.start(python, prefix=prefix, **WORKFLOW):
+            wait_for_runs(shop, prefix)
     (shop.folder / "wake").touch()
     with shop.start(NEW, is_last=True, **WORKFLOW) as process:
         shop.line(process, "finished")
@@ -329,62 +242,20 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
     assert shop.lines("refused") == []
 
 
-@pytest.mark.parametrize(
-    "old", [it for it in TESTED if it not in (FIRST, WITH_SAGA_RUNS)], indirect=True
-)
-def test_a_queue_keeps_its_limit_while_a_release_comes_and_goes(old: Path, shop: Shop) -> None:
-    program = SUPPORT / "upgrade/upgrade_queue.py"
-
-    @contextlib.contextmanager
-    def working(python: Path, prefix: str) -> Iterator[None]:
-        command = [str(python), str(program), shop.journal, prefix]
-        with subprocess.Popen(command, cwd=shop.folder) as process:
-            try:
-                shop.until(lambda: sum(prefix in it for it in shop.lines("ended")) > 20, prefix)
-                yield
-            finally:
-                process.kill()
-
-    for number, (one, other) in enumerate([(old, NEW), (NEW, old), (NEW, NEW)] * (ROUNDS // 2)):
-        if number and shop.journal.startswith("postgres"):
-            # The row of a killed older process would rule out tails for another minute.
-            database = shop.journal.rpartition("/")[2]
-            shop.server.query(database, "DELETE FROM journal_instances")
-        with working(one, f"early{number}"), working(other, f"late{number}"):
-            pass
-    subprocess.run([old, program, shop.journal], cwd=shop.folder, check=True, timeout=120)
-    assert shop.lines("overlaps") == []
-
-
-async def send_parts(journal: str, run_id: str) -> None:
-    async with CoordinationService({}, journal=journal, workflows=[]) as service:
-        for part in PARTS:
-            assert await service.send(run_id, "part", part, id=part)
-
-
-@needs(WITH_SAGA_RUNS)
-def test_workflows_are_upgraded_node_after_node(server: PostgresCluster, tmp_path: Path) -> None:
+@with_runs
+def test_the_open_runs_of_a_cluster_are_finished_without_one_node(
+    old: Path, server: PostgresCluster, tmp_path: Path
+) -> None:
     shop, nodes = make_shop(server, tmp_path, ""), three_nodes(tmp_path)
     with contextlib.ExitStack() as running:
-
-        def spawn(python: Path, node: str, **more: Any) -> subprocess.Popen[str]:
-            return running.enter_context(shop.spawn(python, node=nodes[node], **WORKFLOW, **more))
-
-        processes = {
-            node: spawn(released_python(WITH_SAGA_RUNS), node, prefix=f"Köln-{node}")
-            for node in nodes
-        }
+        for node, options in nodes.items():
+            running.enter_context(shop.spawn(old, node=options, prefix=f"Köln-{node}", **WORKFLOW))
         wait_for_runs(shop, "Köln")
-        for node in nodes:
-            processes[node].kill()
-            processes[node].wait()
-            processes[node] = spawn(NEW, node, prefix=f"Łódź-{node}")
-            wait_for_runs(shop, f"Łódź-{node}")
-        processes["x"].kill()
-        processes["x"].wait()
-        for other in ("y", "z"):
-            assert processes[other].poll() is None, shop.log()
-        (shop.folder / "wake").touch()
-        (shop.folder / "enough").touch()
-        shop.line(spawn(NEW, "x", is_last=True), "finished")
+    (shop.folder / "wake").touch()
+    (shop.folder / "enough").touch()
+    with (
+        shop.spawn(NEW, node=nodes["y"], prefix="Łódź", **WORKFLOW),
+        shop.spawn(NEW, node=nodes["z"], is_last=True, **WORKFLOW) as process,
+    ):
+        shop.line(process, "finished")
     check_runs(shop)

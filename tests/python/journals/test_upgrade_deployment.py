@@ -1,4 +1,4 @@
-"""Bank transfers on PostgreSQL, three ZooKeeper servers and Raft, with one older process.
+"""Bank transfers on PostgreSQL, three ZooKeeper servers and Raft.
 
 Services, the leader and servers are killed, frozen and cut off.
 """
@@ -21,7 +21,6 @@ from faulty.fault_proxy import FaultProxy
 from faulty.torture_wire import Wire
 from oracles import bank_transfers
 from oracles.bank_transfers import BANKS, Bank
-from released import LAST, released_python
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from servers.zookeeper_ensemble import ZooKeeperEnsemble
@@ -37,7 +36,7 @@ PATIENCE_SECONDS = 180
 # Each has two nodes. From 24 nodes on, the requests for an intent lock share their reads.
 CROWD = 13
 FAULTS = [
-    *itertools.product(("kill", "freeze", "cut_off"), ("old", "new", "leader", "zookeeper")),
+    *itertools.product(("kill", "freeze", "cut_off"), ("service", "leader", "zookeeper")),
     ("kill", "postgres"),
 ]
 
@@ -68,11 +67,12 @@ class Deployment(ExitStack):
             self.callback(self.stop, node)
 
     def start(self, node):
-        python = released_python(LAST) if node == "a" else sys.executable
         name = self.names[node] = f"{self.seed}-{next(self.lives)}"
         words = [bank_transfers.__file__, name, self.folder, json.dumps(self.settings[node])]
         with (self.folder / "acked").open("a") as out, (self.folder / "log").open("a") as log:
-            self.processes[node] = subprocess.Popen([python, "-I", *words], stdout=out, stderr=log)
+            self.processes[node] = subprocess.Popen(
+                [sys.executable, "-I", *words], stdout=out, stderr=log
+            )
 
     def stop(self, node):
         self.processes[node].kill()
@@ -82,7 +82,7 @@ class Deployment(ExitStack):
         if target == "leader":
             pid = (self.folder / "leader").read_text()
             return next((n for n, it in self.processes.items() if str(it.pid) == pid), "b")
-        return "a" if target == "old" else self.chance.choice("bc")
+        return self.chance.choice(NODES)
 
     @contextmanager
     def kill(self, target):

@@ -1,7 +1,4 @@
-"""Three busy processes of an earlier release are upgraded and downgraded as `upgrade.md` says.
-
-From 0.2.0, `upgrade-earlier.md` applies too.
-"""
+"""Three busy processes of an earlier release are upgraded and downgraded as `upgrade.md` says."""
 
 from __future__ import annotations
 
@@ -16,7 +13,6 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +20,7 @@ import psycopg
 import pytest
 
 from oracles.fleet_effects import RESULT, delivered, pages, unread, violations
-from released import LAST, VERSION_0_2, VERSION_0_3, WITH_RERUNS, needs, released_python
+from released import LAST, VERSION_0_2, released_python
 from servers.postgres_cluster import PostgresCluster, find_postgres
 from servers.zookeeper_server import ZooKeeperServer
 from suite import SUPPORT, python_path, rotated, seed
@@ -37,7 +33,7 @@ pytestmark = pytest.mark.long("upgrade")
 NODES = "xyz"
 JOURNALS = ("file", "postgres", "cluster")
 LOAD = ("transaction", "saga", "order", "job", "outbox", "increment", "update", "letter")
-# Stored forms that need 0.3.0 and 0.4.0 in every process.
+# The compact forms of lists of floats, and of the results of open sagas.
 PACKED, PLACEHOLDER = b"floats:f8", b"stored in its record"
 
 
@@ -48,7 +44,7 @@ class Fleet:
         self, shop: Shop, cleanup: contextlib.ExitStack, release: str, layout: str
     ) -> None:
         self.shop, self.cleanup, self.release = shop, cleanup, release
-        self.old, self.has_joins = released_python(release), release in (VERSION_0_3, LAST)
+        self.old, self.has_joins = released_python(release), release != VERSION_0_2
         self.load = (*LOAD, "message") if self.has_joins else LOAD
         self.is_cluster, self.has_nodes = layout == "cluster", layout in ("cluster", "original")
         self.nodes = three_nodes(shop.folder)
@@ -65,7 +61,7 @@ class Fleet:
     def configure(self) -> None:
         """Write each service's `NODE.yaml`, and `NODE-node.yaml`, which has only its Raft node."""
         timing = {"election_timeout_ms": 1000, "heartbeat_interval_ms": 200}
-        # Each version also has to read the snapshots of the other.
+        # This version also has to read the snapshots of the other.
         timing["log_compaction_threshold"] = 300
         for node, options in self.nodes.items():
             raft = dict(options)
@@ -301,15 +297,8 @@ def leave_letters(fleet: Fleet) -> None:
     wait_for_page(shop, "mail", 1)
 
 
-def has_migrated(psql: list[Any], script: str) -> bool:
-    """A migration gives up if a table is busy, and the guide says to run it again."""
-    done = subprocess.run(psql, input=script, text=True, capture_output=True, check=False)
-    assert done.returncode == 0 or "due to lock timeout" in done.stderr, done.stderr
-    return done.returncode == 0
-
-
 def prepare(fleet: Fleet) -> None:
-    """The guide's section "Before the upgrade"."""
+    """The guide's steps "Check" and "Back up"."""
     shop = fleet.shop
     stores = [f"--store={it}=postgres:{shop.server.dsn(getattr(shop, it))}" for it in "ab"]
     fleet.command(NEW, "doctor", "--before-upgrade", "--config", "x.yaml", *stores)
@@ -318,38 +307,32 @@ def prepare(fleet: Fleet) -> None:
         fleet.command(fleet.old, "backup", "../journal-backup", "--config", "x.yaml")
     if fleet.has_nodes:
         fleet.command(fleet.old, "backup", "../cluster-backup", "--config", "x-node.yaml")
+
+
+def upgrade(fleet: Fleet) -> None:
+    """The guide's steps from the stop to the start."""
+    shop = fleet.shop
+    for node in "zyx":
+        talk(fleet, node)
+    end_chat(fleet, "chat-0")
+    for node in NODES:
+        fleet.stop(node, kill=next(fleet.kills))
     migrations = {shop.a: ["--tables", "stores"]}
     if shop.journal.startswith("postgres"):
         migrations["postgres"] = []
     for database, tables in migrations.items():
         script = fleet.command(NEW, "migrate", "--print-sql", *tables)
         psql = [find_postgres("psql"), "-v", "ON_ERROR_STOP=1", "-q", shop.server.dsn(database)]
-        shop.until(partial(has_migrated, psql, script), "the migration finds the tables free")
-
-
-def upgrade(fleet: Fleet) -> None:
-    for node in "zyx":
-        talk(fleet, node)
-    end_chat(fleet, "chat-0")
-    fleet.replace("x", NEW)
+        subprocess.run(psql, input=script, text=True, check=True)
+    fleet.start(NEW, NODES)
+    fleet.wait_for_progress()
     fleet.ask("x", "finish", "ends-mixed")
-    talk(fleet, "x")
-    # A cluster must notice that x is old again, although every node has been new at some time.
-    fleet.replace("x", fleet.old)
-    for node in "yz":
-        talk(fleet, node)
-        fleet.replace(node, NEW)
     assert fleet.ask("y", "erase", "bob") == []
     talk(fleet, "z")
-    end_chat(fleet, "chat-6")
-    stored = stored_bytes(fleet.shop)
-    assert fleet.release == LAST or PLACEHOLDER not in stored, "an old process is alive"
-    assert fleet.release != VERSION_0_2 or PACKED not in stored, "an old process is alive"
-    fleet.replace("x", NEW)
 
 
 def finish_chats(fleet: Fleet) -> None:
-    """Continue the chats with compact values, and finish them, as a rolling downgrade requires."""
+    """Continue the chats with compact values, and finish them."""
 
     def is_packed() -> bool:
         fleet.wait_for_progress()
@@ -468,10 +451,10 @@ def check_planted_faults(fleet: Fleet) -> None:
 
 
 def check_that_an_old_node_is_rejected(fleet: Fleet) -> None:
-    """A node of 0.2.0 cannot rejoin, and its attempt does no harm."""
+    """An older node cannot rejoin, and its attempt does no harm."""
     fleet.stop("x")
     assert fleet.spawn(fleet.old, "x").wait(PATIENCE_SECONDS) == 1
-    assert "install the newer release" in fleet.shop.log()
+    assert "install a newer release" in fleet.shop.log()
     fleet.start(NEW, "x")
     assert fleet.ask("x", "result", "bulk-again") == RESULT.split(",")
 
@@ -522,15 +505,13 @@ def restore(fleet: Fleet) -> None:
     ("release", "layout"),
     [
         *((LAST, it) for it in (*JOURNALS, "original")),
-        *itertools.product((VERSION_0_2, VERSION_0_3), rotated(JOURNALS, every=len(JOURNALS))),
+        *itertools.product((VERSION_0_2,), rotated(JOURNALS, every=len(JOURNALS))),
     ],
 )
 def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_work(
-    fleet: Fleet, release: str
+    fleet: Fleet,
 ) -> None:
     shop = fleet.shop
-    # Only `upgrade-earlier.md` describes a downgrade without the backup.
-    is_rolled_back = release == VERSION_0_2 and not fleet.is_cluster
     (shop.folder / "load").touch()
     fleet.start(fleet.old, NODES)
     with feeding_the_outbox(shop, "feed"):
@@ -548,8 +529,6 @@ def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_wor
         fleet.ask("z", "fail", "failed-new")
         if fleet.is_cluster:
             shop.until(lambda: people_on_disk(shop) == {"eve"}, "each node has taken a snapshot")
-        for node in NODES if is_rolled_back else ():
-            fleet.replace(node, fleet.old)
         fleet.ask("x", "rerun", "failed-new")
     finish(fleet)
     files = ("changes", "counted", "orders", "jobs", "letters", "messages", "posted")
@@ -558,25 +537,6 @@ def test_a_busy_fleet_is_upgraded_and_downgraded_without_losing_or_repeating_wor
     assert shop.lines("errors") == []
     assert people_on_disk(shop) == {"eve"}
     check_planted_faults(fleet)
-    if release == VERSION_0_2 and fleet.is_cluster:
+    if fleet.is_cluster:
         check_that_an_old_node_is_rejected(fleet)
-    if not is_rolled_back:
-        restore(fleet)
-
-
-@needs(WITH_RERUNS)
-@pytest.mark.parametrize(("release", "layout"), [(WITH_RERUNS, "file")])
-def test_a_new_rerun_waits_out_a_downgrade(fleet: Fleet) -> None:
-    shop = fleet.shop
-    fleet.start(NEW, "x")
-    fleet.ask("x", "fail", "late")
-    fleet.ask("x", "rerun", "late")
-    shop.until(lambda: "late" in shop.rows(shop.b), "the rerun has passed the failed step")
-    fleet.stop("x")
-    fleet.start(fleet.old, "x")
-    fleet.ask("x", "send", "late-again", "signed")
-    shop.until(lambda: fleet.ask("x", "state", "late-again") == "parked", "the rerun is parked")
-    fleet.stop("x")
-    fleet.start(NEW, "x")
-    fleet.ask("x", "finish", "late")
-    assert violations(shop) == []
+    restore(fleet)

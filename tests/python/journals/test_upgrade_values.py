@@ -1,4 +1,4 @@
-"""Version 0.2.0 reads what is written while it is alive, and never misreads what was not."""
+"""The runs of an earlier release continue, and their repeats match although values are packed."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from released import VERSION_0_2, needs, released_python
-from servers.journal_databases import journal_dsn
+from released import LAST, VERSION_0_2, released_python
 from suite import SUPPORT
 from waiting import eventually
 
@@ -20,11 +19,16 @@ pytestmark = pytest.mark.long("upgrade")
 NEW = Path(sys.executable)
 
 
+def new_database(request: pytest.FixtureRequest) -> str:
+    postgres = request.getfixturevalue("postgres")
+    return postgres.dsn(postgres.create_database())
+
+
 @pytest.fixture(params=["file", "postgres"])
 def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "file":
         return str(tmp_path / "journal.db")
-    return journal_dsn(request.getfixturevalue("postgres"))
+    return new_database(request)
 
 
 @contextmanager
@@ -46,45 +50,40 @@ def start(ask: Callable[[str], str], *run_ids: str) -> None:
     eventually(lambda: all("more" in ask(f"state {it}") for it in run_ids), "the runs wait")
 
 
-@needs(VERSION_0_2)
-def test_a_live_older_process_finishes_the_runs_and_their_repeats_match_later(journal: str) -> None:
-    older = released_python(VERSION_0_2)
-    with process(older, journal, "client") as client:
-        with process(NEW, journal, "worker") as new:
-            start(new, "finished", "open")
-            assert new("send finished") == client("result finished") == "True"
-        with process(older, journal, "worker") as old:
-            start(old, "open", "older")
-            assert old("send open") == old("result open") == "True"
-    with process(NEW, journal, "worker") as new:
-        start(new, "older")
-        assert new("start finished") == "finished"
-        assert new("send older") == new("result older") == new("result open") == "True"
-
-
-@needs(VERSION_0_2)
-def test_after_a_downgrade_compact_runs_wait_for_the_newer_release(journal: str) -> None:
-    with process(NEW, journal, "worker") as new:
-        start(new, "finished", "open")
-        assert new("send finished") == new("result finished") == "True"
-    with process(NEW, journal, "client") as new:
-        assert new("start unbegun") == "unbegun"
-    with process(released_python(VERSION_0_2), journal, "worker") as old:
-        assert "upgrade unanimity to read it" in old("result finished")
-        assert old("send open") == old("send unbegun") == "True"
-        with process(NEW, journal, "client") as new:
-            eventually(lambda: "newer release" in new("state open"), "the run is parked")
-            eventually(lambda: "newer release" in new("state unbegun"), "the run is parked")
-            # This request is not packed, unlike the recorded one.
-            assert new("start finished") == "finished"
-    with process(NEW, journal, "worker") as new:
-        assert new("result open") == new("result unbegun") == "True"
-
-
-@needs(VERSION_0_2)
-def test_an_older_erasure_finds_a_run_whose_arguments_have_their_own_row(tmp_path: Path) -> None:
-    journal = str(tmp_path / "journal.db")
+@pytest.mark.parametrize("release", [VERSION_0_2, LAST])
+def test_runs_continue_and_their_repeats_match(journal: str, release: str) -> None:
+    with process(released_python(release), journal, "worker") as old:
+        start(old, "finished", "open")
+        assert old("send finished") == old("result finished") == "True"
     with process(NEW, journal, "worker") as new:
         start(new, "open")
-    with process(released_python(VERSION_0_2), journal, "eraser") as old:
-        assert "still open" in old("erase annabelle")
+        assert new("start finished") == "finished"
+        assert new("send open") == new("result open") == new("result finished") == "True"
+
+
+def test_backups_of_both_generations_keep_their_runs(
+    journal: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    def command(python: Path, *words: object) -> None:
+        subprocess.run([python, "-I", "-m", "unanimity", *words], check=True)
+
+    def restored(python: Path, name: str) -> str:
+        copy = str(tmp_path / f"{name}-{python == NEW}.db")
+        if journal.startswith("postgres"):
+            copy = new_database(request)
+        command(python, "restore", tmp_path / name, "--journal", copy)
+        return copy
+
+    older = released_python(LAST)
+    with process(older, journal, "worker") as old:
+        start(old, "open")
+    # A backup does not migrate, so the older release can restore it.
+    command(NEW, "backup", tmp_path / "before", "--journal", journal)
+    command(NEW, "migrate", "--journal", journal)
+    command(NEW, "backup", tmp_path / "after", "--journal", journal)
+    for python, name in ((older, "before"), (NEW, "before"), (NEW, "after")):
+        copy = restored(python, name)
+        listed = [python, "-I", "-m", "unanimity", "list", "--runs", "--journal", copy]
+        assert "open" in subprocess.check_output(listed, text=True)
+        with process(python, copy, "worker") as ask:
+            assert ask("send open") == ask("result open") == "True"

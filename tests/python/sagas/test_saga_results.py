@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from operating.cli_journals import run
-from released import VERSION_0_2, VERSION_0_3, released_python
 from servers.journal_databases import journal_dsn
 from suite import SUPPORT
 from unanimity import Inspector
@@ -24,7 +23,6 @@ from waiting import eventually
 
 NEW = Path(sys.executable)
 ROW = "SELECT steps_summary FROM coordination_transactions WHERE coordination_id = 'order'"
-OLDER = [pytest.param(it, marks=pytest.mark.long("upgrade")) for it in (VERSION_0_2, VERSION_0_3)]
 
 
 @dataclass
@@ -42,17 +40,17 @@ class Journal:
     def process(self, python: Path, role: str) -> AbstractContextManager[Callable[[str], str]]:
         return process([python, "-I", SUPPORT / "upgrade" / "upgrade_sagas.py"], self, role)
 
-    def leave_open_saga(self, *, has_results: bool = False) -> None:
+    def leave_open_saga(self) -> None:
         def is_written() -> bool:
             row = self.row()
-            return row.count('"state":"completed"') == len(RESULTS) and (TEXT in row) == has_results
+            return row.count('"state":"completed"') == len(RESULTS) and TEXT not in row
 
         with self.process(NEW, "stuck") as ask:
             assert ask("start order") == "order"
             eventually(is_written, "the row of the open saga")
 
-    def finish(self, python: Path = NEW) -> None:
-        with self.process(python, "worker") as ask:
+    def finish(self) -> None:
+        with self.process(NEW, "worker") as ask:
             assert ask("results order") == "True"
         assert self.row().count(TEXT) == 2
 
@@ -90,8 +88,7 @@ def command(*arguments: Any) -> str:
 
 async def test_readers_an_erasure_and_recovery_get_the_results(journal: Journal) -> None:
     journal.leave_open_saga()
-    # An earlier release shows the placeholders.
-    assert journal.row().count("upgrade unanimity") == 2
+    assert journal.row().count("stored in its record") == 2
     inspector = Inspector(journal.address)
     for record in (await inspector.describe("order"), *await inspector.history()):
         assert [it.result for it in record.steps] == [*RESULTS, None]
@@ -123,25 +120,3 @@ async def test_the_stored_form_of_level_3_stays_readable(tmp_path: Path) -> None
     command("restore", tmp_path / "sample.db", "--journal", journal.address)
     (record,) = await Inspector(journal.address).history()
     assert [it.result for it in record.steps] == [*RESULTS, None]
-
-
-@pytest.mark.parametrize("release", OLDER)
-def test_the_row_has_the_results_while_an_older_process_is_alive(
-    journal: Journal, release: str
-) -> None:
-    with journal.process(released_python(release), "eraser") as older:
-        journal.leave_open_saga(has_results=True)
-        assert "still open" in older("erase benedict")
-
-
-@pytest.mark.parametrize("release", OLDER)
-def test_an_older_release_that_starts_later_loses_no_result(journal: Journal, release: str) -> None:
-    journal.leave_open_saga()
-    older = released_python(release)
-    with journal.process(older, "eraser") as ask:
-        assert "still open" in ask("erase annabelle")
-    tool = [older, "-I", "-m", "unanimity", "resolve", "order", "abort", "--reason", "why"]
-    subprocess.run([*tool, "--journal", journal.address], check=True)
-    with journal.process(older, "worker") as ask:
-        ask("results order")
-    assert journal.row().count(TEXT) == 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sqlite3
-import subprocess
 from collections.abc import Callable
 from contextlib import closing
 from functools import cache, partial
@@ -16,7 +15,6 @@ import pytest
 
 import suite
 from clusters.cluster_service import ClusterService
-from released import VERSION_0_2, needs, released_python
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
@@ -28,7 +26,7 @@ from unanimity import (
     UnanimityError,
 )
 from unanimity.stores import ChromaStore, LanceStore, QdrantStore, SqliteStore
-from waiting import eventually, until
+from waiting import eventually
 
 SIZE = 256
 CLIENTS = pytest.mark.long("clients")
@@ -233,49 +231,3 @@ async def test_named_vectors_of_each_kind_are_kept(tmp_path: Path) -> None:
     async with CoordinationService({"texts": store}, journal=tmp_path / "journal.db") as service:
         await put(service, "named", vector)
         assert (await store.get("a"))["vector"] == await recorded(service, "named") == vector
-
-
-OLD_READER = """
-import sys
-from unanimity.sync import CoordinationService, MemoryStore
-with CoordinationService({"other": MemoryStore()}, journal=sys.argv[1]) as service:
-    print("started", flush=True)
-    print(service.describe(input()).operations[0]["value"]["vector"])
-"""
-
-
-@needs(VERSION_0_2)
-@pytest.mark.long("upgrade")
-async def test_nothing_is_packed_next_to_version_0_2(tmp_path: Path) -> None:
-    journal = tmp_path / "journal.db"
-    command = [released_python(VERSION_0_2), "-c", OLD_READER, journal]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
-        assert old.stdout.readline() == "started\n"
-        async with CoordinationService(
-            {"texts": make(QdrantStore, tmp_path)}, journal=journal
-        ) as new:
-            await put(new, "mixed", doubles())
-        assert json.loads(old.communicate("mixed\n")[0]) == doubles()
-
-
-@needs(VERSION_0_2)
-@pytest.mark.long("upgrade")
-async def test_packing_stops_if_version_0_2_starts_later(tmp_path: Path) -> None:
-    journal = tmp_path / "journal.db"
-    command = [released_python(VERSION_0_2), "-c", OLD_READER, journal]
-    ids: list[str] = []
-
-    async def is_plain() -> bool:
-        ids.append(str(len(ids)))
-        await put(new, ids[-1], doubles())
-        await until(lambda: ids[-1] in stored_operations(journal))
-        return "$bytes" not in stored_operations(journal)[ids[-1]]
-
-    async with CoordinationService({"texts": make(QdrantStore, tmp_path)}, journal=journal) as new:
-        assert not await is_plain()
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        ) as old:
-            assert old.stdout.readline() == "started\n"
-            await until(is_plain)
-            assert json.loads(old.communicate(f"{ids[-1]}\n")[0]) == doubles()

@@ -10,10 +10,11 @@ from suite import ROOT, rotated
 
 # By commit. The first one is version 0.1.0.
 FIRST, WITH_SAGA_RUNS, WITH_QUEUES, WITH_RERUNS = "1187f09f", "3d7cb57c", "216b51ef", "f47f5a84"
-VERSION_0_2, VERSION_0_3, VERSION_0_4 = "9ac3025b", "8adc1213", "fc7260ed"
-LAST = VERSION_0_4
-_OLDER = (FIRST, WITH_SAGA_RUNS, WITH_QUEUES, WITH_RERUNS)
-TESTED = (*rotated(_OLDER, every=len(_OLDER)), VERSION_0_2, VERSION_0_3, LAST)
+SECOND = "9255026b"
+VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5 = "9ac3025b", "8adc1213", "fc7260ed", "efd43d853"
+LAST = VERSION_0_5
+_OLDER = (FIRST, SECOND, WITH_SAGA_RUNS, WITH_QUEUES, WITH_RERUNS, VERSION_0_3, VERSION_0_4)
+TESTED = (*rotated(_OLDER, every=len(_OLDER)), VERSION_0_2, LAST)
 
 
 def released_python(commit: str) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -123,21 +122,3 @@ async def test_a_store_that_needs_a_type_rejects_them_before_any_call(
             assert result.code == "request.invalid"
             assert all(it in result.error_message for it in ("operations[1]", "'type'", "'other'"))
     assert notes.executed == []
-
-
-async def test_they_are_rejected_while_an_older_process_lives(
-    make_service: Make, tmp_path: Path
-) -> None:
-    sent = request("t1", "notes", operations=OPERATIONS)
-    async with make_service({}):
-        pass
-    # The lock file of a process of version 0.2.0, which would report a damaged journal.
-    older = tmp_path / "journal.db-instances" / "01a2cd51782472756e317772c864767d"
-    older.parent.mkdir(exist_ok=True)
-    with older.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        async with make_service({"notes": Notes()}) as service:
-            result = await service.coordinate_transaction(sent)
-            assert "finish the upgrade" in result.error_message
-            file.close()
-            assert await service.coordinate_transaction(sent)

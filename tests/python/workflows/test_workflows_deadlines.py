@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 from datetime import datetime, timedelta, timezone
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from unanimity import ConfigError, InvalidRequest, TransactionAborted, durable, sync
+from unanimity import ConfigError, InvalidRequest, durable, sync
 from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
 from workflow_journals import NewService, on_one_journal, shows, until_suspended, variants
@@ -187,27 +185,6 @@ async def test_runs_time_out_without_a_worker(on_journal: NewService) -> None:
         )
         for run in await asyncio.gather(*starts):
             await times_out(run)
-
-
-@on_one_journal
-async def test_a_deadline_is_rejected_while_an_older_process_lives(
-    on_journal: NewService, tmp_path: Path
-) -> None:
-    async with on_journal(workflows=ALL) as service:
-        # The lock file of a process of version 0.2.0.
-        older = tmp_path / "journal.db-instances" / "01a2cd51782472756e317772c864767d"
-        with (tmp_path / "lock").open("w") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            (tmp_path / "lock").rename(older)
-            with pytest.raises(InvalidRequest, match="finish the upgrade"):
-                await service.start_workflow(blocking)
-            with pytest.raises(InvalidRequest, match="finish the upgrade"):
-                await service.schedule(blocking, id="daily", every_seconds=HOUR)
-            with pytest.raises(TransactionAborted, match="finish the upgrade"):
-                async with service.transaction() as tx:
-                    tx.start_workflow(blocking, id="committed")
-            await shows(await service.start_workflow(parent), "finish the upgrade")
-        await service.start_workflow(blocking)
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("nan"), float("inf"), "60", True])

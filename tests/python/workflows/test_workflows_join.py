@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -300,25 +299,15 @@ def test_conflicting_options_fail_at_the_definition(options: dict[str, Any]) -> 
 
 
 @on_one_journal
-async def test_delays_children_and_older_processes_are_rejected(
-    on_journal: NewService, tmp_path: Path
-) -> None:
+async def test_delays_and_children_are_rejected(on_journal: NewService) -> None:
     @durable.workflow
     async def parent() -> None:
         await chat("ann")
 
     with pytest.raises(InvalidRequest, match="or join"):
         chat.options(start_at=datetime.now(timezone.utc))
-    async with on_journal(workflows=[chat, parent]) as service, on_journal(workflows=[]) as web:
+    async with on_journal(workflows=[chat, parent]) as service:
         await shows(await service.start_workflow(parent), "cannot be a child")
-        # The lock file of a process of version 0.2.0.
-        older = tmp_path / "journal.db-instances" / "01a2cd51782472756e317772c864767d"
-        with (tmp_path / "lock").open("w") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            (tmp_path / "lock").rename(older)
-            for workflow in (chat, REMOTE):
-                with pytest.raises(InvalidRequest, match="finish the upgrade"):
-                    await web.start_workflow(workflow, "ann")
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import tracemalloc
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -333,24 +332,6 @@ async def test_a_start_after_a_cancellation_that_no_worker_has_seen_begins_a_run
             await first.send("cleaned")
             assert await second.result(PATIENCE) == ["a", "a"]
         assert not await dropped(web)
-
-
-@on_one_journal
-async def test_no_start_lends_its_message_while_an_older_process_is_alive(
-    on_journal: NewService, tmp_path: Path
-) -> None:
-    async with on_journal(workflows=[chat]):
-        pass
-    # The lock file of a process of version 0.3.0.
-    older = tmp_path / "journal.db-instances" / "01a2cd51782472756e317772g864767d"
-    with older.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        async with on_journal(workflows=[chat]) as service:
-            first, second = await busy(service, "a")
-            await service.wait_for(second.id, PATIENCE)
-            await first.send("verdict", "rude")
-            await service.wait_for(first.id, PATIENCE)
-            assert await dropped(service) == ["first//unread"]
 
 
 async def test_a_backlog_is_read_in_order_without_being_copied(on_journal: NewService) -> None:

@@ -17,9 +17,7 @@ use crate::consensus::raft::RaftNode;
 use crate::model::ids::{ClusterId, InstanceId};
 use crate::model::lock::WaitId;
 use crate::model::record::Record;
-use crate::protocol::replica::{
-    Answer, Command, Effect, Entry, Position, Proposal, Replica, Rules,
-};
+use crate::protocol::replica::{Answer, Command, Effect, Entry, Position, Proposal, Replica};
 
 /// The lock requests whose result the process has not been told, and whether each one is queued.
 type OpenWaits = Arc<Mutex<BTreeMap<WaitId, bool>>>;
@@ -145,14 +143,6 @@ impl ReplicatedLog for MonitoredLog {
 
     fn birth(&self) -> Option<u64> {
         self.raft.birth()
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.raft.is_upgraded()
-    }
-
-    fn rules(&self) -> Rules {
-        self.raft.rules()
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {

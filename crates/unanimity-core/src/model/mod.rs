@@ -3,6 +3,7 @@
 
 pub mod decode;
 pub mod event;
+pub mod generation;
 pub mod ids;
 pub mod intervention;
 pub mod key;

@@ -222,7 +222,6 @@ impl World {
                     .with_options(if row.is_remote { remote } else { options }, None),
             )
         };
-        machine.allow_loans(true);
         let effects = machine.step(self.now, first).unwrap().into();
         let responses = Vec::new();
         self.owners.push(Owner {

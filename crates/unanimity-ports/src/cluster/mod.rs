@@ -27,7 +27,7 @@ use std::time::Duration;
 use crate::base::reply::{Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::protocol::replica::{
-    Answer, Command, Effect, MoveState, MoveStep, Replica, Rules, StandingDecision,
+    Answer, Command, Effect, MoveState, MoveStep, Replica, StandingDecision,
 };
 
 /// The open coordinations that the journals of a process have given to engines, with their epochs.
@@ -139,8 +139,8 @@ pub trait ReplicatedLog: Send + Sync {
     /// The cluster's name, which is not necessarily unique.
     fn cluster(&self) -> &ClusterId;
 
-    /// The random number assigned to the cluster when it was created, or `None` if a node of
-    /// version 0.1.0 may have taken part in creating it. Available once a read has completed.
+    /// The random number assigned to the cluster when it was created, or `None` if version
+    /// 0.1.0 or a node without data took part in creating it. Available once a read has completed.
     fn birth(&self) -> Option<u64>;
 
     /// This process's id in the cluster, which identifies its session, locks and coordinations.
@@ -151,19 +151,6 @@ pub trait ReplicatedLog: Send + Sync {
 
     /// A human-readable description of this node's location.
     fn location(&self) -> String;
-
-    /// Whether every member supports the commands added after version 0.1.0. Until then, none of
-    /// them may be proposed.
-    fn is_upgraded(&self) -> bool;
-
-    /// The latest rules that every member supports.
-    fn rules(&self) -> Rules;
-
-    /// Whether every member keeps the locks of coordinations whose session has expired. Until then,
-    /// no lock may be requested on behalf of a journal.
-    fn keeps_orphaned_locks(&self) -> bool {
-        self.rules() >= Rules::LEFT_LOCKS
-    }
 
     /// Notes that this process has opened a journal. Its open journals share the instance, and so
     /// must share their adoptions.

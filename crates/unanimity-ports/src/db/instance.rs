@@ -16,8 +16,8 @@ use super::identity::beside;
 use super::lock_file::LockFile;
 use super::{private, process};
 use crate::base::sync::lock;
+use crate::model::generation::Generation;
 use crate::model::ids::{ClusterId, InstanceId};
-use crate::model::workflow::level::Level;
 
 /// The suffix appended to the file's name to form the folder's name.
 pub const FOLDER: &str = "-instances";
@@ -25,9 +25,6 @@ pub const FOLDER: &str = "-instances";
 const NOTE: &str = "note ";
 /// How often [`wait_for_exit`] polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Follows the time in an instance id, where older releases have random bytes. Every journal lists
-/// the ids of its live processes, so this tells their releases apart without a change of format.
-const READS_RUNS: u32 = 0x7275_6e31;
 
 /// Returns 16 bytes in hex: `prefix`, followed by random bytes from the operating system.
 fn random_hex(prefix: &[u8]) -> io::Result<String> {
@@ -41,14 +38,9 @@ fn random_hex(prefix: &[u8]) -> io::Result<String> {
 pub fn mint_instance_id() -> io::Result<InstanceId> {
     let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let bytes = u64::try_from(millis).unwrap_or(u64::MAX).to_be_bytes();
-    let mut text = random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes()].concat())?;
-    text.replace_range(20..25, &Level::mark());
+    let mut text = random_hex(&bytes[2..])?;
+    text.replace_range(20..25, &Generation::mark());
     InstanceId::new(&text).map_err(io::Error::other)
-}
-
-/// Whether this instance belongs to a release that can read the records of workflow runs.
-pub fn can_read_runs(id: &InstanceId) -> bool {
-    id.as_str().get(12..20) == Some(&format!("{READS_RUNS:08x}"))
 }
 
 /// Generates a journal id.
@@ -199,7 +191,7 @@ impl Instances {
         ids.into_iter().filter_map(|id| Some((id.clone(), process(&id)?))).collect()
     }
 
-    /// Appends a line to this process's lock file. Earlier releases ignore it.
+    /// Appends a line to this process's lock file.
     pub fn add_note(&self, line: &str) -> io::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
         let mut file = File::options().append(true).open(folder.join(self.own.as_str()))?;
@@ -211,6 +203,13 @@ impl Instances {
         let text = fs::read_to_string(self.folder.as_ref()?.join(id.as_str())).ok()?;
         let (complete, _) = text.rsplit_once('\n')?;
         complete.lines().rev().find_map(|line| line.strip_prefix(NOTE)).map(str::to_owned)
+    }
+
+    /// A live process of an earlier generation, for display.
+    pub fn older_process(&self) -> Option<String> {
+        let mut older = self.others().into_iter().filter(InstanceId::is_older);
+        let id = older.find(|id| matches!(self.probe(id), Liveness::Alive))?;
+        Some(self.processes().remove(&id).unwrap_or_else(|| format!("instance {id}")))
     }
 
     /// The processes of the other live instances, for display.

@@ -54,6 +54,14 @@ pub enum DbError {
         /// A description of the damage, and what to do.
         reason: String,
     },
+    /// A process of an earlier generation is using the journal.
+    #[error("cannot open {path}: {reason}")]
+    OlderProcess {
+        /// The database.
+        path: String,
+        /// Which process it is, and what to do.
+        reason: String,
+    },
     /// The database was written by a newer release.
     #[error("{path} has schema {found}, but this version of unanimity only supports up to {known}")]
     NewerSchema {

@@ -427,7 +427,7 @@ pub enum JournalError {
     /// The journal was written by a newer release.
     #[error(
         "the journal {path} has schema {found}, but this version of unanimity only supports up \
-         to {known}; upgrade unanimity, or use another journal"
+         to {known}; upgrade unanimity, or use another journal. See docs/operate/upgrade.md"
     )]
     NewerSchema {
         /// The location.
@@ -436,6 +436,14 @@ pub enum JournalError {
         found: u32,
         /// The latest version that this release can read.
         known: u32,
+    },
+    /// A process of an earlier generation is using the journal.
+    #[error("cannot open the journal {path}: {reason}")]
+    OlderProcess {
+        /// The location.
+        path: String,
+        /// Which process it is, and what to do.
+        reason: String,
     },
     /// The journal is open, but currently cannot be read or written.
     #[error("the journal {path} is unavailable: {reason}")]
@@ -470,6 +478,15 @@ impl JournalError {
     }
 
     #[doc(hidden)]
+    pub fn older_process(path: &str, process: &str) -> Self {
+        let reason = format!(
+            "an older release of unanimity ({process}) is using this journal; stop all of its \
+             processes, then start this one. See docs/operate/upgrade.md"
+        );
+        Self::OlderProcess { path: path.to_owned(), reason }
+    }
+
+    #[doc(hidden)]
     pub fn no_thread(path: &str, error: &std::io::Error) -> Self {
         Self::open(path, format!("{error}; this process must be able to start threads"))
     }
@@ -483,6 +500,7 @@ impl From<DbError> for JournalError {
             }
             DbError::Foreign { path, reason } => Self::Foreign { path, reason },
             DbError::Damaged { path, reason } => Self::Damaged { path, reason },
+            DbError::OlderProcess { path, reason } => Self::OlderProcess { path, reason },
             DbError::NewerSchema { path, found, known } => Self::NewerSchema { path, found, known },
         }
     }
@@ -695,15 +713,6 @@ pub trait Journal: Send + Sync {
         Unrecorded::Own
     }
 
-    /// Whether the journal's own servers understand packed lists of floats.
-    fn accepts_packed_floats(&self) -> bool {
-        true
-    }
-
-    /// Sets whether every live process can read the large results of an open saga from its records.
-    /// Until then, its row repeats them.
-    fn allow_results_in_records(&self, _is_allowed: bool) {}
-
     /// The maximum size of a request, encoded as JSON.
     fn request_bytes_max(&self) -> usize {
         REQUEST_BYTES_MAX
@@ -786,11 +795,6 @@ pub trait Journal: Send + Sync {
         reply.send(Ok(()));
     }
 
-    /// Whether [`Removable::WithIds`] is currently supported.
-    fn removes_by_id(&self) -> bool {
-        true
-    }
-
     /// Counts the coordinations that [`Journal::retain_some`] could remove. Changes nothing.
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>);
 
@@ -804,6 +808,12 @@ pub trait Journal: Send + Sync {
     /// Describes the missing records, if the journal was copied without all of its files.
     fn missing(&self) -> Option<&str> {
         None
+    }
+
+    /// Whether it was left in an earlier generation ([`JournalOptions::migrates`]), and so must
+    /// only be read.
+    fn needs_migration(&self) -> bool {
+        false
     }
 
     /// Whether this journal is a backup, whose open coordinations are still running elsewhere.

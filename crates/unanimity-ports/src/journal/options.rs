@@ -54,6 +54,9 @@ pub struct JournalOptions {
     /// Whether a copy without its log may be opened for inspection. Default false, because its
     /// latest decisions are missing.
     pub opens_partial_copies: bool,
+    /// Whether to migrate a journal of an earlier generation, which that generation can then no
+    /// longer open. Default true.
+    pub migrates: bool,
 }
 
 impl Default for JournalOptions {
@@ -77,6 +80,7 @@ impl Default for JournalOptions {
             segments: SegmentSizes { first: 256 << 10, most: 16 << 20, total: None },
             check_bytes_max: 64 << 20,
             opens_partial_copies: false,
+            migrates: true,
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The row has a placeholder for each, and the result is in the record of its step. Invariants: a
 //! row is written together with the records that it refers to. The row of a finished saga has all
-//! results, so that earlier releases can read and erase it.
+//! results, because its records are then removed.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,32 +13,10 @@ use crate::model::record::Record;
 use crate::model::step::{StepSummary, Work};
 use crate::model::value::{Typed, Value};
 
-/// It has the form of the Python package's tags. An earlier release preserves the placeholder.
+/// It has the form of the Python package's tags.
 const TAG: &str = r#"py1:["stored in its record",[],[],0]"#;
-/// An earlier release shows the placeholder as if it were the result.
-const NOTICE: &str = "upgrade unanimity to see this result";
 /// A smaller result costs little more than the rest of its step's summary.
 const REPEATED_BYTES_MAX: usize = 512;
-/// The weight of an excerpt, that of each of its values, and the items of a part that it considers.
-const EXCERPT_BYTES: usize = 256;
-const VALUE_BYTES: usize = 128;
-const EXCERPT_ITEMS: usize = 20;
-
-/// Collects the first short strings and integers, by which an older erasure finds the saga.
-fn excerpt(value: &Value, levels: u8, left: &mut usize, found: &mut Vec<Value>) {
-    let inner = |item: &Value| excerpt(item, levels - 1, left, found);
-    match value.plain() {
-        Value::Map(all) if levels > 0 => {
-            all.iter().take(EXCERPT_ITEMS).map(|it| &it.1).for_each(inner);
-        }
-        Value::List(all) if levels > 0 => all.iter().take(EXCERPT_ITEMS).for_each(inner),
-        small @ (Value::Text(_) | Value::Int(_)) if !small.weighs_over(VALUE_BYTES.min(*left)) => {
-            *left -= small.weight();
-            found.push(small.clone());
-        }
-        _ => {}
-    }
-}
 
 fn may_have_placeholders(stored: &StoredCoordination) -> bool {
     stored.completed_at.is_none() && stored.run.is_none() && !stored.request.is_workflow_run()
@@ -59,13 +37,11 @@ pub fn leave_out(
     let may_omit = may_have_placeholders(stored);
     let steps = stored.steps.iter().enumerate().map(|(index, step)| {
         let is_large = |result: &Value| result.weighs_over(REPEATED_BYTES_MAX);
-        let result = step.result.as_ref().filter(|it| may_omit && is_large(it));
-        let Some((result, place)) = result.zip(place_of(index)) else {
+        let is_left_out = may_omit && step.result.as_ref().is_some_and(is_large);
+        let Some(place) = place_of(index).filter(|_| is_left_out) else {
             return Cow::Borrowed(step);
         };
-        let mut parts = vec![place.into(), NOTICE.into()];
-        excerpt(result, 2, &mut { EXCERPT_BYTES }, &mut parts);
-        let placeholder = Typed::new(TAG, Value::List(parts));
+        let placeholder = Typed::new(TAG, Value::List(vec![place.into()]));
         Cow::Owned(StepSummary { result: Some(placeholder.into()), ..step.clone() })
     });
     steps.collect()

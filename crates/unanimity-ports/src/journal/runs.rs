@@ -9,9 +9,7 @@
 //! 4. It reports each message through [`super::AnswerSink::message_arrived`]: to the sender's
 //!    process before it acknowledges the message, and to the run's owner as soon as it can. A
 //!    suspension that [`Record::offers_run`] is reported like a message.
-//! 5. It is enabled only while every live process can read a run's records. From then on, an older
-//!    release cannot open it.
-//! 6. It reports each batch with a published value to every process, and returns such a batch only
+//! 5. It reports each batch with a published value to every process, and returns such a batch only
 //!    once it is on disk.
 
 use std::sync::Arc;
@@ -35,8 +33,6 @@ use crate::protocol::workflow::resolve_arguments;
 pub enum RunSupport {
     /// It does.
     Enabled,
-    /// Not yet, because a process of an older release has it open. The string says which.
-    OlderProcess(String),
     /// It cannot without an administrator. The string says why, and what to do.
     Missing(String),
 }
@@ -194,10 +190,14 @@ impl Census {
 /// The part of a [`Journal`] that stores workflow runs. Every result reflects all earlier appends.
 pub trait Runs: Journal {
     /// Whether [`Runs::enable`] has succeeded. Until then, no run may get a record.
-    fn is_enabled(&self) -> bool;
+    fn is_enabled(&self) -> bool {
+        true
+    }
 
-    /// Upgrades the journal for runs if that is possible now, and starts watching for messages.
-    fn enable(&self, reply: JournalReply<RunSupport>);
+    /// Prepares the tables of runs if that is possible now, and starts watching for messages.
+    fn enable(&self, reply: JournalReply<RunSupport>) {
+        reply.send(Ok(RunSupport::Enabled));
+    }
 
     /// Whether an accepted record is acknowledged before it is on disk.
     fn accepts_before_sync(&self) -> bool {

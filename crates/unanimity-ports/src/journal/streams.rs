@@ -61,7 +61,7 @@ pub trait Streams: Send + Sync {
     /// Starts receiving the notifications of other processes, unless the journal always does.
     fn listen(&self) {}
 
-    /// Whether every other process sends notifications, and they reach this one.
+    /// Whether the notifications of other processes reach this one.
     fn is_notified(&self) -> bool {
         false
     }

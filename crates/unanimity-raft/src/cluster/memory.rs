@@ -31,7 +31,6 @@ struct ClusterState {
     answers_to_lose: usize,
     holds_next_answer: bool,
     held_reply: Option<(ProposalReply, Vec<Answer>)>,
-    has_old_member: bool,
     is_behind: bool,
     birth: Option<u64>,
     /// The time that elapses between the previous entry and the next.
@@ -63,6 +62,7 @@ impl MemoryCluster {
         let instance = InstanceId::new(name).expect("the name is valid");
         let node = Arc::new(MemoryNode { cluster: self.clone(), instance });
         let lease = LEASE;
+        self.apply(&node.instance, vec![Command::Upgrade { rules: Rules::LATEST }]);
         node.propose(vec![Command::KeepAlive { lease }], Reply::new(|_| ()));
         node
     }
@@ -116,11 +116,6 @@ impl MemoryCluster {
         let held = lock(&self.0.state).held_reply.take();
         let (reply, answers) = held.expect("a response is held back");
         reply.send(Ok(answers));
-    }
-
-    /// Sets whether a member runs version 0.1.0.
-    pub(crate) fn set_old_member(&self, has_old_member: bool) {
-        lock(&self.0.state).has_old_member = has_old_member;
     }
 
     /// Sets the cluster's random number.
@@ -216,14 +211,6 @@ impl ReplicatedLog for MemoryNode {
 
     fn birth(&self) -> Option<u64> {
         lock(&self.cluster.0.state).birth
-    }
-
-    fn is_upgraded(&self) -> bool {
-        !lock(&self.cluster.0.state).has_old_member
-    }
-
-    fn rules(&self) -> Rules {
-        if self.is_upgraded() { Rules::LATEST } else { Rules::default() }
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {

@@ -65,6 +65,7 @@ impl From<RaftError> for NodeError {
         let (class, code) = match error {
             RaftError::Config(_) => ("ConfigError", "config.invalid"),
             RaftError::Data { .. } => ("ConfigError", "config.data_dir"),
+            RaftError::OtherGeneration(_) => ("JournalError", "journal.older_process"),
             RaftError::Io { .. } => ("ConsensusError", "consensus.disk"),
             RaftError::Membership(_) => ("ConsensusError", "consensus.membership"),
             RaftError::NoAnswer(_) => ("ConsensusError", "consensus.unknown"),

@@ -54,7 +54,8 @@ const NEVER: Duration = Duration::from_secs(3_600);
 #[pyclass(frozen)]
 pub(crate) struct JournalReader {
     journal: Arc<dyn Journal>,
-    /// If the disk is full, a writable handle to the same journal, opened on the first change.
+    /// If the disk is full, or the journal is of an earlier generation, a writable handle to the
+    /// same journal. The first change opens it, which migrates the journal.
     for_changes: Option<(OsString, OnceLock<Arc<dyn Journal>>)>,
 }
 
@@ -112,6 +113,7 @@ impl JournalReader {
     fn new(py: Python<'_>, path: OsString, is_full: bool) -> PyResult<Self> {
         let options = JournalOptions {
             opens_partial_copies: true,
+            migrates: false,
             // A service that has the journal open keeps its tables up to date, and a reader would
             // only get in its way. Queries that need complete tables still trigger an update.
             projection_idle: NEVER,
@@ -125,7 +127,18 @@ impl JournalReader {
                 journal::open(&path, options, true)
             }
         })?;
-        Ok(Self { journal, for_changes: is_full.then(|| (path, OnceLock::new())) })
+        let for_changes = (is_full || journal.needs_migration()).then(|| (path, OnceLock::new()));
+        Ok(Self { journal, for_changes })
+    }
+
+    /// Fails if the service with this instance id, at `path`, is of an earlier generation.
+    #[staticmethod]
+    fn check_service(py: Python<'_>, instance: &str, path: &str) -> PyResult<()> {
+        if unanimity::model::ids::InstanceId::new(instance).is_ok_and(|it| it.is_older()) {
+            let process = format!("instance {instance}");
+            return Err(JournalError::older_process(path, &process).raised(py));
+        }
+        Ok(())
     }
 
     /// Opens a journal without writing to it or registering as one of its processes.
@@ -385,7 +398,9 @@ impl JournalReader {
     /// Copies the journal into a new file. Returns the number of coordinations and the ids of the
     /// open ones.
     fn backup(&self, py: Python<'_>, file: PathBuf) -> PyResult<(u64, Vec<String>)> {
-        let journal = self.for_change(py)?;
+        // The backup of an earlier generation's journal must remain one.
+        let journal =
+            if self.journal.needs_migration() { &self.journal } else { self.for_change(py)? };
         let summary = wait_for(py, |reply| journal.backup(file, reply))?;
         Ok((summary.coordinations, summary.open))
     }
@@ -415,8 +430,9 @@ impl JournalReader {
         self.journal.instance().to_string()
     }
 
-    /// Returns the status after the upgrade, which already ran when the journal was opened.
+    /// Migrates the journal, and returns its status.
     fn migrate(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.for_change(py)?;
         self.status(py)
     }
 

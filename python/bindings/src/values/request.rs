@@ -66,8 +66,7 @@ fn fields(
         let converted = excess.map_or_else(|| value_within(&metadata, budget), Err);
         converted.map_err(|bad| BadField::value(bad, "metadata"))?
     };
-    let vectors = VectorStores::take(&kind, &mut metadata)
-        .filter(|_| engine.is_some_and(Coordinator::packs_floats));
+    let vectors = VectorStores::take(&kind, &mut metadata).filter(|_| engine.is_some());
     let operations = request.getattr(intern!(py, "operations"))?;
     let (operations, originals) = bodies(&operations, budget, vectors.as_ref())?;
     let id = Text::default();

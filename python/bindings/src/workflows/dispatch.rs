@@ -16,7 +16,6 @@ use unanimity::model::workflow::dispatcher::{
     self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE,
 };
 use unanimity::model::workflow::history::CHECKPOINTS;
-use unanimity::model::workflow::level::Level;
 use unanimity::model::workflow::queue::QueueSpec;
 use unanimity::model::workflow::run::{MessageBody, RunLog};
 use unanimity::model::workflow::schedule::{
@@ -159,16 +158,16 @@ pub(crate) fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<
 }
 
 /// The known workflows that no live process has, and those that one has. `text` is the registry,
-/// from `read_run`. None if a process of an older release may have any workflow.
+/// from `read_run`.
 #[pyfunction]
 pub(crate) fn workflows_by_roster(
     text: &str,
     alive: Vec<String>,
-) -> PyResult<Option<(Vec<String>, Vec<String>)>> {
+) -> PyResult<(Vec<String>, Vec<String>)> {
     let alive = alive.into_iter().filter_map(|id| InstanceId::new(&id).ok());
     let roster = Roster::of(&log_of(text)?, alive);
     let names = roster.known.iter().map(ToString::to_string);
-    Ok((!roster.has_unlisted).then(|| names.partition(|name| !roster.has(name))))
+    Ok(names.partition(|name| !roster.has(name)))
 }
 
 /// The id, the time and the description of each item in the list of dropped work, from `read_run`.
@@ -184,8 +183,6 @@ pub(crate) fn dropped_in(py: Python<'_>, text: &str) -> PyResult<Vec<(String, i6
 pub(super) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
     module.add("CHECKPOINTS", CHECKPOINTS)?;
-    module.add("LEVEL_JOINS", Level::JOINS.0)?;
-    module.add("LEVEL_ROSTERS", Level::ROSTERS.0)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
     module.add("DISMISSED_TOPIC", dispatch::DISMISSED_TOPIC)?;

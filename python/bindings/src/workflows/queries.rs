@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply;
 use unanimity::engine::RunsAtRest;
-use unanimity::journal::runs::{RunFilter, RunSupport};
+use unanimity::journal::runs::RunFilter;
 use unanimity::journal::{StoredCoordination, Texts};
 use unanimity::model::decode::Decode;
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
@@ -18,7 +18,6 @@ use unanimity::model::outcome::Decision;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::model::workflow::dispatcher::{queue_id, schedule_id};
-use unanimity::model::workflow::level::Level;
 use unanimity::model::workflow::queue::{Declaration, RunOptions, Signature};
 use unanimity::model::workflow::run::{CANCEL_ID, MessageBody, RunLog, RunState};
 use unanimity::protocol::workflow::{NEEDS_CODE, start_offsets};
@@ -120,16 +119,10 @@ impl Runs {
             .ask(py, future, make, |engine, reply| engine.signature_of(workflow.into(), reply))
     }
 
-    /// Completes the future with the lowest feature level among the live processes.
-    fn lowest_level(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let make = |py: Python<'_>, level: Level| level.0.into_py_any(py);
-        self.engine.ask(py, future, make, |engine, reply| engine.lowest_level(reply))
-    }
-
-    /// The feature level that a run with these options, as JSON, needs.
+    /// Raises `ValueError` unless these are the options of a run, as JSON.
     #[staticmethod]
-    fn level_of(options: &str) -> PyResult<u8> {
-        Ok(RunOptions::decode(options).map_err(json_error)?.level().0)
+    fn check_options(options: &str) -> PyResult<()> {
+        RunOptions::decode(options).map(drop).map_err(json_error)
     }
 
     /// Whether a run with these options, as JSON, joins the open run of its key.
@@ -157,12 +150,9 @@ impl Runs {
         Ok(self.engine.get(py)?.are_runs_enabled())
     }
 
-    /// Upgrades the journal for runs if possible. Completes the future with whether a process of an
-    /// older release prevents that.
+    /// Prepares the journal for runs, if that is possible.
     fn enable(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let make = |py: Python<'_>, support: RunSupport| {
-            matches!(support, RunSupport::OlderProcess(_)).into_py_any(py)
-        };
+        let make = |py: Python<'_>, _| Ok(py.None());
         self.engine.ask(py, future, make, |engine, reply| engine.enable_runs(reply))
     }
 
@@ -358,11 +348,6 @@ impl Runs {
     fn wake_function(&self, py: Python<'_>, token: u64) -> PyResult<()> {
         self.engine.get(py)?.wake_function(token);
         Ok(())
-    }
-
-    fn wake_for_older_release(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let id = checked_id(py, id)?;
-        self.engine.ask(py, future, none, |engine, reply| engine.wake_for_older_release(id, reply))
     }
 
     /// Completes the future with whether every run is waiting, and when the first is due.

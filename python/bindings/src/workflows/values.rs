@@ -69,7 +69,7 @@ pub(super) fn packed(object: &Bound<'_, PyAny>, what: &str, bytes_max: usize) ->
     budget.packs_floats = true;
     let value = value_within(object, &mut budget)
         .map_err(|bad| bad.into_error(what, |message| errors::invalid(object.py(), message)))?;
-    // The limit applies to the text, which an older process may need.
+    // The limit applies to the text.
     if value.json_size_bound() <= bytes_max / PACKING_RATIO_MAX {
         return Ok(value);
     }

@@ -34,14 +34,14 @@ _UNMASKED = frozenset(
         *("drafts", "draft", "draft_diff"),
     )
 )
-_MUTATING = frozenset(
+MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
         *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
         *("decide_draft", "revert_draft", "change_schedule"),
     )
 )
-METHODS = _READING | _UNMASKED | _MUTATING
+METHODS = _READING | _UNMASKED | MUTATING
 
 
 def is_reading(request: Request) -> bool:

@@ -20,7 +20,7 @@ from ..._backends.locks import LockInfo
 from ..._exceptions import ServiceClosed, UnanimityError
 from ..._types import Event, LockType
 from . import local_sockets
-from .api import PREFIX, raise_error
+from .api import MUTATING, PREFIX, raise_error
 from .long_operations import follow
 from .service_reader import ServiceReader
 
@@ -72,6 +72,9 @@ class ServiceClient:
         """The service's instance id, which is the `owner` of its coordinations in the journal."""
 
     def _call(self, method: str, timeout: float = _RESPONSE_SECONDS, /, **arguments: Any) -> Any:
+        # The checks before an upgrade read a journal in a cluster through its older services.
+        if method in MUTATING:
+            _engine.JournalReader.check_service(self.owner, f"of the service at {self._path}")
         body = _engine.values_to_json(arguments, "the arguments")
         try:
             with closing(_LocalConnection(self._path, timeout)) as connection:
@@ -91,7 +94,7 @@ class ServiceClient:
         return _engine.values_from_json(answer)["answer"]
 
     def _call_or(self, default: _Answer, method: str, /, **arguments: Any) -> _Answer:
-        """Return the default if the service does not respond quickly, or lacks the method."""
+        """Return the default if the service does not respond quickly."""
         try:
             return cast("_Answer", self._call(method, _QUICK_RESPONSE_SECONDS, **arguments))
         except UnanimityError:
@@ -205,35 +208,27 @@ class ServiceClient:
 
     def resume(self, store: str, by: str | None = None, reason: str | None = None) -> bool:
         """Resume a paused store. Returns False if it was not paused."""
-        resumed: bool
-        try:
-            given = {} if reason is None else {"reason": reason}
-            resumed = self._call("resume", store=store, by=by, **given)
-        except UnanimityError as error:
-            if "unexpected keyword" not in str(error):
-                raise
-            # An older service accepts neither a name nor a reason.
-            resumed = self._call("resume", store=store)
+        resumed: bool = self._call("resume", store=store, by=by, reason=reason)
         return resumed
 
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
-        """Return the requests that the service rejected recently; none for an older service."""
+        """Return the requests that the service rejected recently; none if it is silent."""
         return self._call_or({"causes": [], "latest": []}, "refusals")
 
     def alerts(self) -> dict[str, str]:
-        """Return the message of each firing alert, by title; none for an older service."""
+        """Return the message of each firing alert, by title; none if it is silent."""
         return self._call_or({}, "alerts")
 
     def health(self) -> list[Any] | None:
-        """Return the fields of each `Problem`, or None if the service is silent or older."""
+        """Return the fields of each `Problem`, or None if the service is silent."""
         return self._call_or(None, "health")
 
     def services(self) -> list[Any] | None:
-        """List the records of the journal's live services; None for an older service."""
+        """List the records of the journal's live services; None if the service is silent."""
         return self._call_or(None, "services")
 
     def interventions(self) -> list[dict[str, Any]]:
-        """List recent pauses, resumes and lock releases; none for an older service."""
+        """List recent pauses, resumes and lock releases; none if it is silent."""
         return self._call_or([], "interventions")
 
 

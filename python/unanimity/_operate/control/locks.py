@@ -134,7 +134,6 @@ def _of_service(service: Service) -> Locks:
     except UnanimityError as raised:
         # The service has just exited, or its event loop is blocked.
         return Locks([], {}, str(raised), failure=str(raised))
-    # Earlier releases report only the waits.
     found = waits or {"waits": {}}
     note = error or failure or found.get("note")
     return Locks(infos or [], found["waits"], note, found.get("processes", {}), failure)

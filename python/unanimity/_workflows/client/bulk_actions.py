@@ -430,7 +430,7 @@ async def rerun_all(
     chosen = selection.filter_for("rerun")
     from_step, cleanup = answers.from_step, set[str]()
     if not dry_run:
-        await workflows.require_current_release("run runs again")
+        await workflows.ready()
     latest, repeats, has_cancelled = 0, 0, "cancelled" in selection.states_for("rerun")
 
     async def rerun_one(summary: WorkflowSummary) -> bool:

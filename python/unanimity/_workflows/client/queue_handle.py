@@ -141,7 +141,7 @@ class QueueHandle:
             "by": checked_text(user_name() if by is None else by, "by", NAME_MAX),
             "reason": reason if reason == "" else checked_text(reason, "reason", NAME_MAX),
         }
-        await workflows.require_current_release("change a queue")
+        await workflows.ready()
         if await workflows.internals.describe(id) is None:
             await self._check_declared()
         at = workflows.runs.time()

@@ -271,7 +271,7 @@ class WorkflowRun(Generic[_Result]):
         run = await finished_run(workflows, self.id)
         if dry_run:
             return await plan_of(workflows, run, id, answers)
-        await workflows.require_current_release("run a run again")
+        await workflows.ready()
         started, _ = await rerun(workflows, run, id, answers, workflows.runs.time())
         return WorkflowRun(workflows, started["id"])
 

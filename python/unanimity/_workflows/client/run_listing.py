@@ -264,8 +264,10 @@ class Roster:
 def read_roster(reader: HistoryReader, alive: Collection[str]) -> Roster:
     """Read which workflows the processes in `alive` have registered."""
     records = reader.read_run(REGISTRY_ID)
-    found = None if records is None else workflows_by_roster(records, list(alive))
-    return Roster() if found is None else Roster(frozenset(found[1]), tuple(found[0]))
+    if records is None:
+        return Roster()
+    unserved, served = workflows_by_roster(records, list(alive))
+    return Roster(frozenset(served), tuple(unserved))
 
 
 def needs_process(row: Mapping[str, Any]) -> bool:

@@ -14,7 +14,6 @@ from ..._exceptions import InvalidRequest
 from ..._values.type_hints.annotations import signature_of
 from ..declarations.queues import micros_of
 from ..declarations.transaction_operations import checked_id
-from ..replay.legacy_messages import is_older_release_running
 from ..replay.recorded_values import REMOTE_TIME
 from ..replay.time_parameter import check_not_an_option
 from .dispatcher_listing import ScheduleSummary, note_stall, read_schedule
@@ -98,9 +97,7 @@ class Schedule:
                 raise
 
     async def _send(self, command: object) -> None:
-        await self._workflows.internals.ready()
-        # A service without workflows has not prepared the journal for runs.
-        await is_older_release_running(self._workflows)
+        await self._workflows.ready()
         await self._workflows.call(self._workflows.runs.command_schedule, self.id, command)
 
     def __repr__(self) -> str:
@@ -184,7 +181,7 @@ async def define(
     workflow = workflow.options(labels={"schedule": checked_id(schedule.id)})
     parameter, arguments = _bind(workflow, *call)
     metadata = workflow.metadata(arguments)
-    await schedule._workflows.require_support(workflow.name, metadata)
+    schedule._workflows.check_options(metadata)
     arguments.pop(parameter or "", None)
     plan = {"id": schedule.id, "workflow": workflow.name, "time_parameter": parameter}
     await schedule._send(

@@ -18,7 +18,6 @@ from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.dropped_work import record_dropped
 from ..._engine import (
     CANCEL_TOPIC,
-    LEVEL_JOINS,
     MESSAGES_KEY,
     QUEUE_WORKFLOW,
     RETRY_TOPIC,
@@ -38,7 +37,6 @@ from ..._stores import (
     PrepareResult,
 )
 from ..._types import CoordinationRequest, CoordinationType
-from ..replay.legacy_messages import forward, is_older_release_running
 from ..replay.recorded_values import is_same, plain
 from .string_limits import limited_text
 
@@ -82,7 +80,7 @@ class Inbox(IStorageStore):
         dropped = []
         if operation["type"] in ("start", "send"):
             dropped = await self._apply(request.transaction_id, await self._with_start(request))
-        elif problem := await forward(self._workflows, operation):
+        elif problem := await self._workflows.send_with_commit(operation):
             # That release has not recorded the ids of the messages that its runs have read.
             why = f"the message '{operation['topic']}' may not have been read: {problem}"
             dropped = [_Loss(operation["run"], why)]
@@ -108,12 +106,8 @@ class Inbox(IStorageStore):
         return [it for it in operations if it["store"] == self.store_name]
 
     async def _may_join(self, start: dict[str, Any]) -> bool:
-        workflows = self._workflows
-        joins = await workflows.will_join(start["workflow"], start.get("options"))
-        if joins is None:
-            # Older releases would take the copied messages for part of the call.
-            return bool(await workflows.call(workflows.runs.lowest_level) >= LEVEL_JOINS)
-        return joins
+        joins = await self._workflows.will_join(start["workflow"], start.get("options"))
+        return joins is not False
 
     async def _with_messages(self, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Copy the messages of runs that may join into their starts, so that none comes late."""
@@ -132,7 +126,7 @@ class Inbox(IStorageStore):
     async def _sent_with(self, start: dict[str, Any]) -> set[str]:
         """Return the ids of the messages that a run is certain to take from its own request."""
         workflows = self._workflows
-        # A workflow that is still unknown may go to a worker of an older release.
+        # A workflow that is still unknown may not join, and then ignores these messages.
         if "messages" not in start or not await workflows.will_join(
             start["workflow"], start["options"]
         ):
@@ -229,9 +223,8 @@ class Inbox(IStorageStore):
         why = "; ".join(it.why for it in dropped[:_DESCRIBED_MAX])
         why += f"; and {more} more" if more > 0 else ""
         _logger.warning("the transaction %s has committed, but %s", id, why)
-        # The journal has no such list until that release has exited.
-        if not await is_older_release_running(self._workflows):
-            await record_dropped(self._workflows.internals, id, why, [it.run for it in dropped])
+        await self._workflows.ready()
+        await record_dropped(self._workflows.internals, id, why, [it.run for it in dropped])
         return why
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:

@@ -44,7 +44,7 @@ async def work_on_child(executor: CallExecutor, task: Task) -> None:
                 metadata[WORKFLOW_KEY] = original.metadata[WORKFLOW_KEY] + 1
                 options = {**json.loads(metadata[OPTIONS_KEY]), "rerun_at": workflows.runs.time()}
                 metadata[OPTIONS_KEY] = json.dumps(options)
-        await workflows.require_support(workflow.name, metadata)
+        workflows.check_options(metadata)
         try:
             started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:

@@ -25,8 +25,6 @@ from ..._coordination.internals import Internals
 from ..._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
-    LEVEL_JOINS,
-    LEVEL_ROSTERS,
     MESSAGES_KEY,
     OPTIONS_KEY,
     OTHER_WORKFLOWS,
@@ -35,7 +33,6 @@ from ..._engine import (
     RETRY_TOPIC,
     RunHistory,
     Runs,
-    check_request,
     is_small,
     request_of_runs,
     values_to_json,
@@ -58,7 +55,6 @@ from ..declarations.transaction_operations import (
 )
 from ..replay.code_fingerprints import is_same_definition
 from ..replay.error_policy import is_interruption
-from ..replay.legacy_messages import is_older_release_running, send_to_older_release
 from ..replay.recorded_values import is_same, plain
 from .other_services import place_of_caller, warn_of_other_code
 from .run_driver import Driver, Scheduler
@@ -79,11 +75,17 @@ _logger = logger("unanimity.workflows")
 _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
 # A request with at most this many values, and bytes in a string, fits into every journal.
 _SMALL = (4_096, 1_024)
-# How long the starts of runs share one check of the feature levels, and what needs each level.
-_SUPPORT_SECONDS = 1.0
-_ACTION_OF_LEVEL = {2: "start a run with timeout_seconds or join"}
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
+
+
+def check_options(metadata: Mapping[str, Any]) -> None:
+    """Raise `InvalidRequest` if the options in a run's metadata are invalid."""
+    if (options := metadata.get(OPTIONS_KEY)) is not None:
+        try:
+            Runs.check_options(options)
+        except ValueError as error:
+            raise InvalidRequest(f"the options of the run are invalid: {error}") from error
 
 
 @lru_cache(maxsize=1_024)
@@ -154,7 +156,6 @@ class Workflows:
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
         self._checked_at: dict[str, float] = {}
-        self._supported_until: dict[int, float] = {}
         self._stand_in: WorkflowStore | None = None
         for name in (Inbox.store_name, OTHER_WORKFLOWS, *map(store_name, self.known)):
             if name in service.stores:
@@ -290,8 +291,7 @@ class Workflows:
         if problem := await problem_with(locks_to_confirm()):
             raise LockLost(f"not started: {problem}", coordination_id=run_id)
         metadata = known.metadata(arguments)
-        if metadata:
-            await self.require_support(known.name, metadata)
+        check_options(metadata)
         try:
             is_repeated = (await self.start(known.name, arguments, run_id, metadata))._is_repeated
         except InvalidRequest as error:
@@ -341,10 +341,7 @@ class Workflows:
         metadata: dict[str, Any],
     ) -> CoordinationResult:
         """Record a run with serialized arguments. The outcome is UNKNOWN unless it has finished."""
-        await self.internals.ready()
-        if name not in self.known:
-            # A service without workflows has not prepared the journal for runs.
-            await is_older_release_running(self)
+        await self.ready()
         request = self._request(name, arguments, run_id, metadata)
         result = await self.submit(request)
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
@@ -373,12 +370,9 @@ class Workflows:
 
     async def _check(self, request: CoordinationRequest) -> None:
         """Raise `InvalidRequest` if the engine would never accept the request of a run."""
-        await self.require_support(request.operations[0]["type"], request.metadata)
-        if await is_older_release_running(self):
-            # The engine accepts the options of a run only once that release has exited.
-            check_request(request)
-        else:
-            (await self.internals.ready()).explain(request)
+        check_options(request.metadata)
+        await self.ready()
+        (await self.internals.ready()).explain(request)
         parts = [*request.operations, request.metadata]
         if not is_small(parts, *_SMALL):
             size = sum(len(values_to_json(it, "the request").encode()) for it in parts)
@@ -399,29 +393,14 @@ class Workflows:
         checked.add_done_callback(lambda it: it.cancelled() or it.exception())
         await asyncio.wait([checked], timeout=_CHECK_WAIT_SECONDS)
 
-    async def require_support(self, name: str, metadata: Mapping[str, Any]) -> None:
-        """Raise `InvalidRequest` while a process is alive that would ignore a run's options."""
-        options = metadata.get(OPTIONS_KEY)
-        try:
-            level = 0 if options is None else Runs.level_of(options)
-        except ValueError as error:
-            raise InvalidRequest(f"the options of the run are invalid: {error}") from error
-        if await self.will_join(name, options):
-            level = max(level, LEVEL_JOINS)
-        if level and monotonic() >= self._supported_until.get(level, 0):
-            await self.require_current_release(_ACTION_OF_LEVEL[level], level)
-            self._supported_until[level] = monotonic() + _SUPPORT_SECONDS
-
     will_join = will_join
+    check_options = staticmethod(check_options)
 
-    async def require_current_release(self, action: str, level: int = LEVEL_ROSTERS) -> None:
-        """Raise `InvalidRequest` while a process is alive whose feature level is lower."""
+    async def ready(self) -> None:
+        """Start the service, and prepare its journal for runs even if it has no workflows."""
         await self.internals.ready()
-        if await is_older_release_running(self) or await self.call(self.runs.lowest_level) < level:
-            raise InvalidRequest(
-                f"cannot {action} while a process of an older release of unanimity uses the "
-                "journal; finish the upgrade first"
-            )
+        if not self.runs.is_enabled():
+            await self.call(self.runs.enable)
 
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
         """Submit a request that needs no concurrency slot, to a service that has started."""
@@ -547,8 +526,6 @@ class Workflows:
             self.mistakes.forget(run_id)
         joined_sends = self.runs.sends_to_joined_starts()
         try:
-            if await is_older_release_running(self):
-                return await send_to_older_release(self, run_id, topic, value, message_id)
             is_sent = bool(await self.call(self.runs.send, run_id, message_id, topic, value))
         except InvalidRequest as error:
             if error.code != "request.not_found":
@@ -625,7 +602,7 @@ class Workflows:
         own = [it for it in operations if it["store"] == Inbox.store_name]
         for start in (it for it in own if it["type"] == "start"):
             request = self._request(*_start_in(start))
-            await self.require_support(start["workflow"], request.metadata)
+            check_options(request.metadata)
             if await self._use_of(request) is IdUse.ERASED:
                 raise InvalidRequest(_obstacle(IdUse.ERASED, start["run"]), code="request.erased")
         if problem := await cast("Inbox", self.stores[Inbox.store_name]).late_message_in(own):

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from ..._engine import KEYS_PREFIX, OPTIONS_KEY, REMOTE_ARGUMENTS, Runs
 from ..declarations.queues import digest_of_key, is_plain_key
 from ..declarations.remote_workflows import is_remote
-from ..replay.legacy_messages import is_older_release_running
 from ..replay.recorded_values import REMOTE_TIME
 
 if TYPE_CHECKING:
@@ -38,9 +37,7 @@ async def will_join(workflows: Workflows, name: str, options: str | None) -> boo
         return Runs.joins(options)
     if name in workflows.known:
         return workflows.known[name].run_options.joins
-    await workflows.internals.ready()
-    if await is_older_release_running(workflows):
-        return False
+    await workflows.ready()
     signature = await _signature_of(workflows, name)
     return None if signature is None else signature["keyed_queue"] == KEYS_PREFIX + name
 

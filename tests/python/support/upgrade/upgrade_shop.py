@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from released import FIRST
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_ports
 from suite import SUPPORT
@@ -24,7 +23,6 @@ from unanimity._observe.history.records import history_filter
 PROGRAM = SUPPORT / "upgrade/upgrade_worker.py"
 NEW = Path(sys.executable)
 PATIENCE_SECONDS = 120.0
-STARTS_OF_0_1_0 = 5
 TABLE = "CREATE TABLE work (id text PRIMARY KEY)"
 
 
@@ -61,14 +59,9 @@ class Shop:
     @contextlib.contextmanager
     def start(self, python: Path, **more: Any) -> Iterator[subprocess.Popen[str]]:
         """Start the program under a version, and wait until it serves."""
-        # Version 0.1.0 gives up if others keep a file journal busy for seconds. Restart it then, as
-        # a supervisor would. Every later version must start at its first attempt.
-        for _ in range(STARTS_OF_0_1_0 if FIRST in python.parts else 1):
-            with self.spawn(python, **more) as process:
-                if self.prints(process, "serves"):
-                    yield process
-                    return
-        raise AssertionError(self.log())
+        with self.spawn(python, **more) as process:
+            self.line(process, "serves")
+            yield process
 
     def prints(self, process: subprocess.Popen[str], wanted: str) -> bool:
         """Whether the process prints this line before it exits. Fails if it does neither."""

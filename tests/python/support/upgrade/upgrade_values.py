@@ -1,15 +1,13 @@
 """A workflow with large values, for any release. As a program, it obeys commands on its input.
 
-Its arguments are the journal, and "worker", "client" or "eraser".
+Its arguments are the journal, and "worker" or "client".
 """
 
 import asyncio
-import sqlite3
 import sys
-from contextlib import closing
 from typing import Any
 
-from unanimity import CoordinationService, SqliteStore, UnanimityError, durable
+from unanimity import CoordinationService, UnanimityError, durable
 
 DOCUMENT = " ".join(map(str, range(10_000)))
 VECTOR = [n / 7 for n in range(200)]
@@ -31,8 +29,6 @@ async def index(document: str, vector: list[float], user: str = "annabelle") -> 
 async def obey(service: CoordinationService, command: str, run_id: str) -> object:
     if command == "start":
         return (await service.start_workflow(index, DOCUMENT, VECTOR, id=run_id)).id
-    if command == "erase":
-        return (await service.erase(run_id, {"rows": "facts.id"}, patience=1)).left
     run = service.get_workflow(run_id)
     if command == "send":
         return await run.send("more", VECTOR)
@@ -44,12 +40,7 @@ async def obey(service: CoordinationService, command: str, run_id: str) -> objec
 
 async def main(journal: str, role: str) -> None:
     workflows = [index] if role == "worker" else []
-    stores = {}
-    if role == "eraser":
-        with closing(sqlite3.connect(f"{journal}.rows")) as rows:
-            rows.execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject TEXT)")
-        stores = {"rows": SqliteStore(f"{journal}.rows")}
-    async with CoordinationService(stores, journal=journal, workflows=workflows) as service:
+    async with CoordinationService({}, journal=journal, workflows=workflows) as service:
         print("ready", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             try:

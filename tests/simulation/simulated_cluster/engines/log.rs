@@ -422,14 +422,6 @@ impl ReplicatedLog for Node {
         "the simulated log".to_owned()
     }
 
-    fn is_upgraded(&self) -> bool {
-        true
-    }
-
-    fn rules(&self) -> Rules {
-        Rules::LATEST
-    }
-
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {
         lock(&self.state).listeners.push(listener);
     }

@@ -7,27 +7,8 @@ use crate::model::value::{Entry, Typed, Value};
 
 const KEY: &str = "arguments";
 /// The tag of the placeholder for arguments that are in another row. It has the form of the Python
-/// package's tags, which an earlier release reports as unknown.
+/// package's tags.
 const ELSEWHERE: &str = r#"py1:["stored elsewhere",[],[],0]"#;
-/// The weight up to which an excerpt keeps a value, and the number of items that it considers.
-const EXCERPT_BYTES: usize = 128;
-const EXCERPT_ITEMS: usize = 20;
-
-/// The small values in the first levels. By these, the erasure of an earlier release finds the run.
-fn excerpt(value: &Value, levels: u8) -> Value {
-    let inner = |item: &Value| excerpt(item, levels - 1);
-    match value.plain() {
-        _ if !value.weighs_over(EXCERPT_BYTES) => value.clone(),
-        Value::Map(entries) if levels > 0 => {
-            let first = entries.iter().take(EXCERPT_ITEMS);
-            Value::Map(first.map(|(key, item)| (key.clone(), inner(item))).collect())
-        }
-        Value::List(items) if levels > 0 => {
-            Value::List(items.iter().take(EXCERPT_ITEMS).map(inner).collect())
-        }
-        _ => Value::Null,
-    }
-}
 
 impl CoordinationRequest {
     /// The arguments of the first generation, if this is a run.
@@ -52,12 +33,10 @@ impl CoordinationRequest {
         matches!(self.arguments(), Some(Value::Typed(typed)) if typed.tag == ELSEWHERE)
     }
 
-    /// A copy of a run's request with a placeholder for the arguments. Its excerpt is in a list, so
-    /// that no release can call the function with it.
+    /// A copy of a run's request with a placeholder for the arguments.
     pub fn without_arguments(&self) -> Self {
         let entry = |(key, value): &Entry| {
-            let placeholder =
-                || Value::from(Typed::new(ELSEWHERE, Value::List(vec![excerpt(value, 2)])));
+            let placeholder = || Value::from(Typed::new(ELSEWHERE, Value::List(Vec::new())));
             (key.clone(), if key == KEY { placeholder() } else { value.clone() })
         };
         let operation = |it: &Operation| Operation {

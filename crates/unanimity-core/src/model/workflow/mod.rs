@@ -4,7 +4,6 @@ mod arguments;
 pub mod census;
 pub mod dispatcher;
 pub mod history;
-pub mod level;
 pub mod queue;
 pub mod rerun;
 pub mod run;

@@ -3,7 +3,6 @@
 //! Release 3d7cb57c encoded the wake-up time in that name, and a run keeps such a name until it is
 //! woken. Invariant: all pseudo-owners are in the range [`ASLEEP`], and no process has such a name.
 
-use super::level::Level;
 use crate::model::ids::{InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -18,9 +17,6 @@ pub const ASLEEP: [&str; 2] = [PREFIX, "asleep-"];
 pub const WOKEN: Timestamp = Timestamp(0);
 /// The wake-up time of a run that needs a process with its code and a free slot.
 pub const READY: Timestamp = Timestamp(1_000_000);
-/// Marks the id of an instance that registers its workflows: as bytes 10 and 11, or in a cluster as
-/// the first two after the node's name. Older releases have random bytes there.
-pub const REGISTERS: u16 = 0x7772;
 
 const PREFIX: &str = "asleep, ";
 const UNTIL: &str = " until ";
@@ -42,11 +38,6 @@ impl InstanceId {
     /// as a dead process.
     pub fn nobody() -> Self {
         Self::new("nobody").expect("the constant is a valid id")
-    }
-
-    /// Whether this is a process of a release that does not register its workflows.
-    pub fn is_before_rosters(&self) -> bool {
-        self.level() < Level::ROSTERS
     }
 
     /// Whether this is the pseudo-owner of a suspended run rather than a process.

@@ -131,7 +131,7 @@ pub enum Command {
         at_most: u32,
     },
     /// Deletes these coordinations and their decisions, if they finished before `before`. Returns
-    /// [`Answer::Count`]. Version 0.1.0 cannot read this command.
+    /// [`Answer::Count`].
     ForgetThese {
         /// The coordinations.
         ids: Vec<CoordinationId>,
@@ -215,8 +215,7 @@ pub enum Command {
         /// The new lease, counting from now.
         lease: Duration,
     },
-    /// Applies all later commands under this version of the rules. Proposed only if all members
-    /// support it, because an older release cannot read this command. Returns [`Answer::Done`].
+    /// Applies all later commands under this version of the rules. Returns [`Answer::Done`].
     Upgrade {
         /// The version of the rules.
         rules: Rules,

@@ -1,9 +1,8 @@
 //! The version of the rules that cluster members use to apply entries.
 //!
 //! Invariant: a rule change takes effect through a log entry ([`super::Command::Upgrade`]), so all
-//! replicas switch at the same point. The entry is written once every member supports the new
-//! rules. An older release cannot read it, and stops rather than applying later entries under the
-//! old rules.
+//! replicas switch at the same point. A process proposes that entry ahead of its first command.
+//! The checks of earlier versions remain, because old logs must replay as they did.
 
 use std::fmt;
 
@@ -42,15 +41,10 @@ impl Rules {
     pub const RETENTION: Self = Self(10);
     /// Lock requests with one name exclude each other if their owners differ.
     pub const LOCK_OWNERS: Self = Self(10);
-    /// The latest version that this release supports.
-    pub const LATEST: Self = Self::RETENTION;
+    /// The latest version. It rises with the generation, so that no earlier one reads a backup.
+    pub const LATEST: Self = Self(11);
 
-    /// The latest rules supported by both this release and a member that supports up to `number`.
-    pub fn of_member(number: u32) -> Self {
-        Self(number).min(Self::LATEST)
-    }
-
-    /// The version as a number, for other releases.
+    /// The version as a number.
     pub const fn number(self) -> u32 {
         self.0
     }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// one becomes the leader, because a candidate votes only for one with a higher number.
 ///
 /// `reached` has the nodes that have responded to each voter. Nothing is assumed about a voter
-/// without an entry, which may be down or run an older release.
+/// without an entry, which may be down.
 pub fn successors(
     leader: u64,
     voters: &BTreeSet<u64>,

@@ -188,7 +188,7 @@ impl Workflow {
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
             let mut completion = completion.into_owned();
             if let Completion::Returned(result) = &mut completion {
-                self.pack(result);
+                result.pack_for_run();
             }
             let body = MessageBody::ChildEnded { call, completion };
             // The id says which incarnation of the parent the message is for.
@@ -264,7 +264,7 @@ impl Workflow {
             || matches!(completion.cause(), Some(Cause::Cancelled | Cause::CancelledWhileParked));
         let mut steps = vec![self.step_summary(Some(&completion), now)];
         if let Some(result) = steps[0].result.as_mut().filter(|_| outcome.is_success()) {
-            self.pack(result);
+            result.pack_for_run();
         }
         let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
         self.apply(Lifecycle::End);

@@ -45,7 +45,7 @@ impl Workflow {
             self.execution.is_undoing_all = self.history.is_past_pivot;
             return self.advance_calls(now, effects);
         }
-        if self.pack(&mut arguments) {
+        if arguments.pack_for_run() {
             self.raise_version();
         }
         if self.has_news() {

@@ -90,7 +90,6 @@ use self::values::ValueIndex;
 use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 use crate::model::event::CoordinationEvent;
-use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
@@ -131,12 +130,6 @@ pub trait RunMachine: Machine {
     /// Sets whether it may be suspended. The caller knows whether the journal supports that, and
     /// whether anything here is waiting for it.
     fn allow_suspension(&mut self, suspension: Suspension);
-
-    /// Sets whether every live process can read compact values.
-    fn allow_compact_values(&mut self, _is_allowed: bool) {}
-
-    /// Sets whether every live process knows starts that lend their messages.
-    fn allow_loans(&mut self, _is_allowed: bool) {}
 
     /// Whether another process can take it over now, without repeating any work.
     fn can_hand_over(&self) -> bool;
@@ -187,8 +180,6 @@ pub struct Settings {
     /// Whether consecutive writes share a commit, and each depends on the previous ones. The begin
     /// record then waits for the first call, and the end does not wait for the last messages.
     pub has_chains: bool,
-    /// Whether the journal accepts histories. If not, a new run is left to an older release.
-    pub can_record: bool,
 }
 
 impl Default for Settings {
@@ -203,7 +194,6 @@ impl Default for Settings {
             history_max: (HISTORY_ITEMS_MAX, HISTORY_BYTES_MAX),
             shares_first_sync: false,
             has_chains: false,
-            can_record: true,
         }
     }
 }
@@ -272,8 +262,6 @@ pub struct Workflow {
 struct Writes {
     batches: u64,
     index: ValueIndex,
-    /// See [`RunMachine::allow_compact_values`].
-    may_compact: bool,
     /// The entries that are applied to the history, but not yet in a record.
     entries: Vec<Entry>,
     /// How many of them need no record of their own.
@@ -390,10 +378,10 @@ impl Workflow {
 
     fn start(&mut self, now: Timestamp) -> Vec<Effect> {
         self.check_options();
-        let is_shared = self.settings.shares_first_sync && self.settings.can_record;
+        let is_shared = self.settings.shares_first_sync;
         let is_deferred = self.is_queued() || !self.has_code();
         let mut effects = Vec::new();
-        if self.settings.has_chains && self.settings.can_record && !is_deferred {
+        if self.settings.has_chains && !is_deferred {
             self.start = Start::Unwritten;
         } else {
             effects.extend(self.begin(if is_shared {
@@ -404,13 +392,6 @@ impl Workflow {
             if !is_shared && !is_deferred {
                 self.respond(&mut effects);
             }
-        }
-        if !self.settings.can_record {
-            self.respond(&mut effects);
-            self.apply(Lifecycle::Delegate);
-            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: self.epoch() + 1 };
-            effects.push(Effect::Record { record, durability: Durability::Forced });
-            return effects;
         }
         self.apply(Lifecycle::Begin);
         let version = self.history_version();
@@ -617,14 +598,6 @@ impl RunMachine for Workflow {
 
     fn allow_suspension(&mut self, suspension: Suspension) {
         self.suspension = suspension;
-    }
-
-    fn allow_compact_values(&mut self, is_allowed: bool) {
-        self.writes.may_compact = is_allowed;
-    }
-
-    fn allow_loans(&mut self, is_allowed: bool) {
-        self.slots.joining.may_lend = is_allowed;
     }
 
     fn can_hand_over(&self) -> bool {

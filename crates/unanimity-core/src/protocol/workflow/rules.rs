@@ -29,8 +29,6 @@ pub mod lifecycle {
 
     transitions! {
         Begin: [New] "Started", "" => Active, "record BEGIN; respond";
-        Delegate: [New] "Started", "an older release has the journal open" => Leaving,
-            "record BEGIN; respond; hand the run over (forced)";
         Resume: [New] "Resumed", "" => Loading, "read the history and the inbox";
         Loaded: [Loading] "Read, Replied", "there is a history" => Active,
             "reopen the calls; a queue or a schedule repeats its latest decisions";

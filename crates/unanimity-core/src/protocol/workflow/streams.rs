@@ -126,7 +126,7 @@ impl Workflow {
         (stream, mut value): (Text, Value),
         source: Option<(CallNumber, Text, u32)>,
     ) -> Entry {
-        if self.pack(&mut value) {
+        if value.pack_for_run() {
             self.raise_version();
         }
         let streams = &self.history.streams;

@@ -11,6 +11,7 @@ mod storage;
 use std::collections::VecDeque;
 
 use super::*;
+use crate::model::ids::InstanceId;
 use crate::model::request::{CoordinationRequest, RequestParts};
 use crate::model::value::Value;
 use crate::model::workflow::history::{Completion, FUNCTION, Target};

@@ -2,8 +2,8 @@
 //!
 //! A list, map or string that starts like an earlier one is stored as that reference plus the
 //! remainder, so a growing conversation takes linear space. `index` finds what is stored, by the
-//! `digests` of values and the `prefixes` of strings. `compact` has the forms that earlier releases
-//! cannot read. Invariant: a value is rebuilt exactly, including the order of its keys.
+//! `digests` of values and the `prefixes` of strings. `compact` has packed floats and references
+//! to arguments. Invariant: a value is rebuilt exactly, including the order of its keys.
 
 mod compact;
 mod digests;

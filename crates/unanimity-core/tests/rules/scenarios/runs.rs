@@ -4,7 +4,7 @@
 //! For all: `begin`; `resume` replaces the owner; `advance 30s`; `may-suspend`; `outdated` rejects
 //! the latest suspension or seal; `sent ok|failed|closed` responds to the outstanding messages.
 //!
-//! For a run, before `begin`: `child`, `remote`, `joins`, `older-release`; later, `granted`.
+//! For a run, before `begin`: `child`, `remote`, `joins`; later, `granted`.
 //! The function responds with
 //! `waits [call NAME] [recorded NAME] [topic go] [timer 30s] [costly]`,
 //! `returns`, `raises`, `continues`,
@@ -147,7 +147,6 @@ impl RunsRunner {
             ["joins"] => {
                 self.options.succession = Some(Succession { joins: true, ..Succession::default() });
             }
-            ["older-release"] => self.settings.can_record = false,
             ["begin"] => self.own(Input::Started),
             ["resume"] => self.own(Input::Resumed),
             ["may-suspend"] => {

@@ -32,6 +32,8 @@ pub(crate) enum StorageError {
     Moved(String),
     /// The tables have an older schema, and cannot be upgraded right now.
     Outdated,
+    /// This process of an earlier generation has the journal open.
+    OlderProcess(String),
     /// The tables could not be synced to disk.
     Sync(String),
     /// A log error.
@@ -114,6 +116,7 @@ impl StorageError {
                     some space if its disk is full, and run `unanimity migrate`";
                 JournalError::unavailable(path, reason)
             }
+            Self::OlderProcess(process) => JournalError::older_process(path, process),
             Self::Sync(message) => unsynced(path, message),
             Self::Log(error) => from_log(path, error),
             Self::Reopen(error) => error.clone().into(),

@@ -4,8 +4,8 @@
 //! Writing: `queue` holds records and requests, `writer` performs group commits and retries,
 //! `committer` runs the writer on one thread at a time, `validation` decides which records are
 //! written, and `log` encodes them. `view` is the writer's in-memory state, and `catch_up` adds the
-//! records of other processes to it. `legacy_log` imports logs that version 0.1.0 wrote next to a
-//! symbolic link, and `origin` rejects copies of a live journal. `backup` copies everything into
+//! records of other processes to it. `gate` keeps out other generations, `older` reads what they
+//! have left, and `origin` rejects copies of a live journal. `backup` copies everything into
 //! one file, and `departure` moves it to another journal.
 //!
 //! Tables: `table_writer` and `table_batch` apply the log to them, and `table`, `operation_table`
@@ -27,6 +27,7 @@ mod committer;
 mod deliveries;
 mod doorbell;
 mod error;
+mod gate;
 mod log;
 mod long_records;
 mod older;
@@ -110,6 +111,7 @@ pub struct SqliteJournal {
     /// Describes the missing records, if this is a copy without its log.
     missing: Option<String>,
     is_backup: bool,
+    needs_migration: bool,
     unrecorded: Unrecorded,
     /// Whether workflow runs may be recorded.
     has_runs: Arc<AtomicBool>,
@@ -129,7 +131,7 @@ impl SqliteJournal {
     ) -> Result<Self, JournalError> {
         let location = location.as_ref();
         let ResolvedLocation { location, path, links } = ResolvedLocation::of(location)?;
-        let mut connection = database::open_writer(&location, &options.open_options())?;
+        let mut connection = open_tables(&location, &path, &options)?;
         let cluster = cluster_id(&mut connection).map_err(|error| error.at(&path))?;
         let is_backup = log::BACKUP.get(&connection).map_err(|error| error.at(&path))?.is_some();
         if is_backup && !options.opens_partial_copies {
@@ -142,6 +144,8 @@ impl SqliteJournal {
         if let Some(to) = log::MOVED_TO.get(&connection).map_err(|error| error.at(&path))? {
             return Err(JournalError::Moved { path, to });
         }
+        let needs_migration = !options.migrates
+            && gate::needs_migration(&connection).map_err(|error| error.at(&path))?;
         let instances =
             Arc::new(Instances::join(file).map_err(|error| cannot_start(&path, &error))?);
         let queue = Arc::new(Queue::default());
@@ -183,6 +187,7 @@ impl SqliteJournal {
             instances,
             missing,
             is_backup,
+            needs_migration,
             unrecorded: unrecorded.get(),
             has_runs: Arc::default(),
             doorbell: Mutex::default(),
@@ -268,6 +273,18 @@ impl SqliteJournal {
     }
 }
 
+/// Opens the tables for writing, unless a process of an earlier generation is using them.
+fn open_tables(
+    location: &Location,
+    path: &str,
+    options: &JournalOptions,
+) -> Result<Connection, JournalError> {
+    if let Location::File(file) = location {
+        gate::check(file).map_err(|error| error.at(path))?;
+    }
+    Ok(database::open_writer(location, &options.open_options())?)
+}
+
 fn copied_without_log(path: &str) -> String {
     format!(
         "{path} was copied without the folder {path}{LOG_FOLDER}, so the latest records are missing"
@@ -327,6 +344,10 @@ impl Opening<'_> {
                     }
                     opened => opened?,
                 };
+                // This comes last, so that a journal that is refused keeps its generation.
+                if self.options.migrates {
+                    gate::migrate(&self.connection, self.instances)?;
+                }
                 let reading = database::open_reader(file, self.options.busy_timeout)
                     .map_err(StorageError::Reopen)?;
                 (view, Some(log), Reader::spawn(reading).map_err(StorageError::Thread)?)
@@ -510,10 +531,6 @@ impl Journal for SqliteJournal {
         self.find_with(tables::table::find_summaries, ids, reply);
     }
 
-    fn allow_results_in_records(&self, is_allowed: bool) {
-        self.queue.leaves_out_results.store(is_allowed, Ordering::Relaxed);
-    }
-
     fn find_unsettled(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<super::Unsettled>>) {
         self.submit_current(reply, move |writer, reply| writer.find_unsettled(ids, reply));
     }
@@ -679,6 +696,10 @@ impl Journal for SqliteJournal {
 
     fn is_backup(&self) -> bool {
         self.is_backup
+    }
+
+    fn needs_migration(&self) -> bool {
+        self.needs_migration
     }
 
     fn shrink(&self, reply: JournalReply<u64>) {

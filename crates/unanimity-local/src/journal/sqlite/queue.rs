@@ -9,7 +9,7 @@
 //! time than it takes to wake a sleeping thread. Spinning burns CPU, so the writer only spins if
 //! doing so has paid off recently. Invariant: a spin lasts at most [`SPIN_MAX`].
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -96,8 +96,6 @@ pub(crate) struct Queue {
     pub(crate) listener: Listener,
     pub(crate) meter: Meter,
     pub(crate) joined_sends: crate::journal::queue::JoinedSends,
-    /// See [`crate::journal::Journal::allow_results_in_records`].
-    pub(crate) leaves_out_results: AtomicBool,
 }
 
 impl Queue {

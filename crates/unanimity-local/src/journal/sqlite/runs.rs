@@ -17,7 +17,6 @@ use super::writer::Writer;
 use super::{SqliteJournal, queue};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::db::instance::{self, Instances};
 use crate::db::sqlite::Location;
 use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination, Unsettled};
@@ -37,19 +36,13 @@ impl Runs for SqliteJournal {
         if self.is_enabled() {
             return reply.send(Ok(RunSupport::Enabled));
         }
-        if let Some(older) = older_process(&self.instances) {
-            return reply.send(Ok(older));
-        }
         self.listen_for_messages();
-        let (instances, has_runs) = (Arc::clone(&self.instances), Arc::clone(&self.has_runs));
+        let has_runs = Arc::clone(&self.has_runs);
         self.submit(reply, move |writer, reply| {
             let path = writer.path.clone();
             let finish = move |created: Result<()>, reply: JournalReply<RunSupport>| {
-                // An older process may have opened the journal just before the upgrade.
-                let support = older_process(&instances).unwrap_or(RunSupport::Enabled);
-                has_runs
-                    .store(created.is_ok() && support == RunSupport::Enabled, Ordering::Release);
-                reply.send(created.map(|()| support).map_err(|error| error.at(&path)));
+                has_runs.store(created.is_ok(), Ordering::Release);
+                reply.send(created.map(|()| RunSupport::Enabled).map_err(|error| error.at(&path)));
             };
             match writer.tables.reading().map(run_table::exist) {
                 Some(Ok(false)) => writer.when_projected(reply, move |writer, reply| {
@@ -163,14 +156,8 @@ pub(crate) fn read(
 
 fn create_tables(tables: &mut Tables) -> Result<()> {
     run_table::create(&mut tables.connection)?;
-    // The new version must be on disk before the log has a record that needs it.
+    // The tables must be on disk before the log has a record that needs them.
     tables.sync()
-}
-
-fn older_process(instances: &Instances) -> Option<RunSupport> {
-    let older = instances.alive().into_iter().find(|id| !instance::can_read_runs(id))?;
-    let name = instances.processes().remove(&older);
-    Some(RunSupport::OlderProcess(name.unwrap_or_else(|| format!("instance {older}"))))
 }
 
 impl SqliteJournal {

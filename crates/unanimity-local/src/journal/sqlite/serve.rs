@@ -4,7 +4,6 @@
 //! batches, interleaved with commits.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
@@ -174,7 +173,6 @@ impl Writer {
             return;
         }
         let (records, bytes) = self.batch_limits();
-        self.view.leaves_out_results = self.queue.leaves_out_results.load(Ordering::Relaxed);
         let Some(portion) = TableBatch::next(&self.view, records, bytes) else { return };
         self.behind_since = Instant::now();
         self.maintenance.is_projecting = true;

@@ -163,7 +163,6 @@ pub(crate) struct Arrival {
 type Coordinations = HashMap<CoordinationId, Box<CachedCoordination>, foldhash::fast::RandomState>;
 
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct View {
     coordinations: Coordinations,
     /// The open changes, by the position of their begin.
@@ -185,8 +184,6 @@ pub(crate) struct View {
     newest: Option<CoordinationId>,
     /// If false, a begin need not look for its tombstone.
     pub(crate) has_tombstones: bool,
-    /// See [`crate::journal::Journal::allow_results_in_records`].
-    pub(crate) leaves_out_results: bool,
     events: UnprojectedEvents,
     /// The messages that have not been reported yet.
     arrivals: Vec<Arrival>,

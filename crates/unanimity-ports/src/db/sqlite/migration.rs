@@ -17,22 +17,17 @@ const STEPS: [&str; 5] = [
     include_str!("../migrations/sqlite/0005_lists.sql"),
 ];
 
-/// The schema version that a journal has once it is opened.
-#[expect(clippy::cast_possible_truncation, reason = "a handful of steps")]
-pub const SCHEMA_KNOWN: u32 = STEPS.len() as u32;
+/// The journal's version in this generation. An older journal gets it once its processes have
+/// stopped, and no row changes.
+pub const JOURNAL_VERSION: u32 = 8;
 
-/// The step that adds the tables of workflow runs. It is applied only when they are needed, because
-/// older releases cannot open the journal afterwards.
+/// Adds the tables of workflow runs, when they are first needed.
 pub const RUNS_STEP: &str = include_str!("../migrations/sqlite/0006_runs.sql");
-/// The version after [`RUNS_STEP`].
-pub const SCHEMA_WITH_RUNS: u32 = SCHEMA_KNOWN + 1;
-
-/// The step that turns `coordination_operations` into a view. It is applied only when it is needed,
-/// for the same reason.
+/// The lowest version of a journal with those tables.
+pub const SCHEMA_WITH_RUNS: u32 = 6;
+/// Turns `coordination_operations` into a view, at an operator's request.
 pub const OPERATIONS_VIEW_STEP: &str =
     include_str!("../migrations/sqlite/0007_operations_view.sql");
-/// The version after [`OPERATIONS_VIEW_STEP`].
-pub const SCHEMA_WITH_OPERATIONS_VIEW: u32 = SCHEMA_WITH_RUNS + 1;
 
 /// A kind of database file, with its migration steps.
 #[derive(Debug)]
@@ -41,6 +36,8 @@ pub struct Schema {
     pub application_id: u32,
     /// The n-th step creates version n.
     pub steps: &'static [&'static str],
+    /// The version of a new file.
+    created: u32,
     /// The latest version whose tables this release can use.
     pub accepted: u32,
     /// An addition to the latest version that keeps it compatible with older releases.
@@ -59,7 +56,8 @@ pub struct Addition {
 pub static JOURNAL: Schema = Schema {
     application_id: APPLICATION_ID,
     steps: &STEPS,
-    accepted: SCHEMA_WITH_OPERATIONS_VIEW,
+    created: JOURNAL_VERSION,
+    accepted: JOURNAL_VERSION,
     added: Addition {
         is_applied: "SELECT EXISTS (SELECT 1 FROM pragma_table_info('coordination_transactions') \
              WHERE name = 'bytes')",
@@ -71,6 +69,7 @@ pub static JOURNAL: Schema = Schema {
 pub static BUS: Schema = Schema {
     application_id: 0x756e_6162,
     steps: &[include_str!("../migrations/bus_sqlite/0001_bus.sql")],
+    created: 1,
     accepted: 2,
     added: Addition {
         is_applied: "SELECT EXISTS (SELECT 1 FROM sqlite_master \
@@ -83,6 +82,7 @@ pub static BUS: Schema = Schema {
 pub static ARCHIVE: Schema = Schema {
     application_id: 0x756e_6172,
     steps: &[include_str!("../migrations/raft_archive/0001_archive.sql")],
+    created: 1,
     accepted: 1,
     added: Addition {
         is_applied: "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'run_states')",
@@ -117,7 +117,7 @@ pub fn migrate(connection: &mut Connection, path: &str, schema: &Schema) -> Resu
         transaction.execute_batch(schema.added.sql).map_err(failed)?;
     }
     transaction.pragma_update(None, "application_id", schema.application_id).map_err(failed)?;
-    let version = version.max(schema.known());
+    let version = if version == 0 { schema.created } else { version.max(schema.known()) };
     transaction.pragma_update(None, "user_version", version).map_err(failed)?;
     transaction.commit().map_err(failed)
 }

@@ -4,10 +4,9 @@
 //! version number are written in one transaction; if several processes start concurrently, one
 //! applies a step and the others find it done; a newer schema is never modified.
 //!
-//! An [`Addition`] alters tables that other processes may be using, possibly from an older release.
-//! Such a change waits for every transaction that reads the table, and blocks all later ones. It
-//! therefore gives up after [`LOCK_WAIT`], and services run without it until a later attempt
-//! succeeds. It does not change the version number, so that older releases keep working.
+//! An [`Addition`] alters tables that other sessions may be using. Such a change waits for every
+//! transaction that reads the table, and blocks all later ones. Each attempt therefore gives up
+//! after [`LOCK_WAIT`].
 
 use std::time::{Duration, Instant};
 
@@ -116,25 +115,39 @@ async fn apply_one(
     loop {
         let Err(error) = client.batch_execute(&change.text()).await else { return Ok(true) };
         client.end("ROLLBACK", None).await.map_err(failed)?;
-        if !is_lock_conflict(&error) {
-            let owner = owner_of(client, change.table).await;
-            let reason = format!(
-                "cannot alter its table {}{owner}: {}; run this command as the owner, or have \
-                 the owner run the output of `unanimity migrate --print-sql`",
-                change.table, error.message
-            );
-            return Err(open_error(label, &reason));
-        }
-        if Instant::now() >= deadline {
-            let reason = format!(
-                "its table {} is in use by a long-running transaction; end that transaction or \
-                 try again later (`unanimity doctor --before-upgrade` shows the transaction)",
-                change.table
-            );
-            return Err(open_error(label, &reason));
-        }
-        tokio::time::sleep(LOCK_WAIT).await;
+        wait_to_retry(client, label, change.table, error, deadline).await?;
     }
+}
+
+/// Waits for the next attempt at a change that has failed, or explains why there is none.
+async fn wait_to_retry(
+    client: &Client,
+    label: &str,
+    table: &str,
+    error: ServerError,
+    deadline: Instant,
+) -> Result<(), DbError> {
+    let is_gate = error.code == OLDER_PROCESS;
+    let reason = if !is_gate && !is_lock_conflict(&error) {
+        let owner = owner_of(client, table).await;
+        format!(
+            "cannot alter its table {table}{owner}: {}; run `unanimity migrate` as the owner, or \
+             have the owner run the output of `unanimity migrate --print-sql`",
+            error.message
+        )
+    } else if Instant::now() < deadline {
+        tokio::time::sleep(LOCK_WAIT).await;
+        return Ok(());
+    } else if is_gate {
+        return Err(DbError::OlderProcess { path: label.to_owned(), reason: error.message });
+    } else {
+        format!(
+            "its table {table} is in use by a long-running transaction; end that transaction or \
+             try again later (`unanimity doctor --before-upgrade` shows the transaction), or run \
+             the output of `unanimity migrate --print-sql` then"
+        )
+    };
+    Err(server_error(label, ServerError { message: reason, ..error }))
 }
 
 /// Whether the error is a lock conflict, so that a retry may succeed.
@@ -155,10 +168,12 @@ async fn owner_of(client: &Client, table: &str) -> String {
 /// How long a change to live tables waits for a lock. This is short, because all other sessions
 /// queue behind it.
 const LOCK_WAIT: Duration = Duration::from_millis(300);
-/// The delay before retrying a change whose tables were locked.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// How long a service retries a change that it needs. A killed process can seem alive for 10 s.
+const PATIENCE: Duration = Duration::from_secs(11);
+/// The SQLSTATE with which [`GENERATION`] refuses a journal that an older release is using.
+const OLDER_PROCESS: &str = "UJ003";
 
-/// An optional change to existing tables. Services work without it.
+/// A change to existing tables.
 #[derive(Debug)]
 pub struct Addition {
     /// One of the tables that it alters.
@@ -166,19 +181,6 @@ pub struct Addition {
     /// An SQL condition that is true once the addition has been applied.
     is_applied: &'static str,
     sql: &'static str,
-    /// The consequence of running without it, for log messages.
-    without: &'static str,
-}
-
-/// The state of an [`Addition`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Added {
-    /// It has been applied.
-    Yes,
-    /// The tables are in use. A later attempt may succeed.
-    Later,
-    /// This role lacks the privileges to apply it.
-    Refused,
 }
 
 /// The lock tables.
@@ -189,28 +191,17 @@ pub static LOCKS: Schema = Schema {
         include_str!("../migrations/postgres/added_functions.sql")
     )],
     accepted: 1,
-    additions: &[LOCK_OWNERS],
+    additions: &[LOCK_FUNCTIONS],
 };
 
-/// Lock functions whose cost is independent of the queue length, and which retain the locks of
-/// coordinations whose process has exited.
-pub const LOCK_FUNCTIONS: Addition = Addition {
+/// The current lock functions. Older releases that share the tables use them too.
+const LOCK_FUNCTIONS: Addition = Addition {
     table: "distributed_locks",
-    // The number is the oldest revision of `added_functions.sql` that does this.
-    is_applied: "EXISTS (SELECT FROM pg_proc \
-         WHERE oid = to_regprocedure('unanimity_lock_revision()') \
-         AND substring(prosrc FROM '[0-9]+')::int >= 8)",
-    sql: include_str!("../migrations/postgres/added_functions.sql"),
-    without: "long lock queues are slow, and the locks of a dead process are released immediately",
-};
-
-/// The latest revision of the same functions, which tells apart the requesters with one name.
-pub const LOCK_OWNERS: Addition = Addition {
+    // The number is the revision of `added_functions.sql`.
     is_applied: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
          AND substring(prosrc FROM '[0-9]+')::int >= 9)",
-    without: "callers that pass the same requester_id do not exclude each other",
-    ..LOCK_FUNCTIONS
+    sql: include_str!("../migrations/postgres/added_functions.sql"),
 };
 
 /// The event bus tables.
@@ -226,29 +217,30 @@ pub static BUS: Schema = Schema {
 };
 
 /// Delivers the retained events to a new group.
-pub const LATE_GROUPS: Addition = Addition {
+const LATE_GROUPS: Addition = Addition {
     table: "bus_lines",
     is_applied: "num_nonnulls(\
          to_regprocedure('unanimity_bus_subscribe(text, bigint, text, bigint, bigint)'), \
          to_regprocedure('unanimity_bus_join(text, bigint, text, bigint, bigint)')) > 0",
     sql: include_str!("../migrations/postgres_bus/added_late_groups.sql"),
-    without: "a new event bus group does not receive earlier events",
 };
 
 /// The journal tables, which are in the same schema as the lock tables.
 pub static JOURNAL: Schema = Schema {
     version_table: "unanimity_journal_schema",
     steps: &[include_str!("../migrations/postgres_journal/0001_journal.sql")],
-    accepted: JOURNAL_SCHEMA_WITH_RUNS as usize,
-    additions: &[BYTES, EVENTS, RUNS, QUEUE_TAILS],
+    accepted: JOURNAL_VERSION as usize,
+    additions: &[GENERATION, EVENTS, RUNS],
 };
 
-/// A column and a function for the binary data of arrays.
-pub const BYTES: Addition = Addition {
-    table: "coordination_transactions",
-    is_applied: "to_regprocedure('unanimity_journal_write_bytes(text[], bytea[])') IS NOT NULL",
-    sql: include_str!("../migrations/postgres_journal/added_bytes.sql"),
-    without: "arrays take a third more space in the journal",
+/// The journal's version in this generation.
+pub const JOURNAL_VERSION: u32 = 3;
+
+/// Closes the journal to earlier generations. It fails while one of their processes is alive.
+const GENERATION: Addition = Addition {
+    table: "journal_instances",
+    is_applied: "(SELECT version >= 3 FROM unanimity_journal_schema)",
+    sql: include_str!("../migrations/postgres_journal/0003_generation.sql"),
 };
 
 /// Tables and a function for event streams.
@@ -256,22 +248,12 @@ const EVENTS: Addition = Addition {
     table: "coordination_events",
     is_applied: "to_regclass('coordination_events') IS NOT NULL",
     sql: include_str!("../migrations/postgres_journal/added_events.sql"),
-    without: "event sourcing is unavailable",
 };
-
-/// How many times [`create_event_tables`] waits for another process that is creating the tables.
-const EVENTS_ATTEMPTS: usize = 10;
 
 /// Creates the event tables if they are missing. Returns whether they exist and this role can read
 /// them.
 pub async fn create_event_tables(client: &Client, label: &str) -> Result<bool, DbError> {
-    for _ in 0..EVENTS_ATTEMPTS {
-        match add(client, label, &EVENTS).await? {
-            Added::Yes => break,
-            Added::Later => {}
-            Added::Refused => return Ok(false),
-        }
-    }
+    add_or_warn(client, label, &EVENTS, "event sourcing is unavailable").await?;
     let sql = "SELECT coalesce(has_table_privilege(to_regclass('coordination_events'), 'SELECT'), \
                false)";
     let failed = |error: ServerError| server_error(label, error);
@@ -283,20 +265,7 @@ const RUNS: Addition = Addition {
     table: "workflow_runs",
     is_applied: "to_regclass('workflow_runs') IS NOT NULL",
     sql: include_str!("../migrations/postgres_journal/added_runs.sql"),
-    without: "workflows are unavailable",
 };
-
-/// Functions that append to a queue without updating its row, and a trigger that keeps the row
-/// current for earlier releases.
-pub const QUEUE_TAILS: Addition = Addition {
-    table: "journal_instances",
-    is_applied: HAS_QUEUE_TAILS,
-    sql: include_str!("../migrations/postgres_journal/added_queue_tails.sql"),
-    without: "queues are slow",
-};
-
-/// An SQL condition that is true once [`QUEUE_TAILS`] has been applied.
-pub const HAS_QUEUE_TAILS: &str = "to_regprocedure('unanimity_journal_end_tails()') IS NOT NULL";
 
 /// Returns whether the tables of workflow runs exist and may be used. With `may_create`, creates
 /// them if they are missing.
@@ -305,10 +274,8 @@ pub async fn create_run_tables(
     label: &str,
     may_create: bool,
 ) -> Result<bool, DbError> {
-    for _ in 0..EVENTS_ATTEMPTS {
-        if !may_create || add(client, label, &RUNS).await? != Added::Later {
-            break;
-        }
+    if may_create {
+        add_or_warn(client, label, &RUNS, "workflows are unavailable").await?;
     }
     // An application may have a table with one of these names.
     let sql = "SELECT count(*) = 3 FROM pg_index i JOIN pg_class t ON t.oid = i.indrelid \
@@ -320,11 +287,6 @@ pub async fn create_run_tables(
     let failed = |error: ServerError| server_error(label, error);
     client.is_true(sql).await.map_err(failed)
 }
-
-/// The schema version of a new journal.
-pub const JOURNAL_SCHEMA_KNOWN: u32 = 1;
-/// The schema version of a journal that stores the records of workflow runs.
-pub const JOURNAL_SCHEMA_WITH_RUNS: u32 = 2;
 
 /// Finds existing tables whose names collide with the journal's tables.
 const CONFLICTING_TABLES: &str = "SELECT name FROM unnest(ARRAY['coordination_transactions', \
@@ -343,9 +305,9 @@ const NARROW_ENCODING: &str = "SELECT pg_encoding_to_char(encoding) FROM pg_data
      AND num_nonnulls(to_regclass('unanimity_schema'), to_regclass('unanimity_bus_schema'), \
      to_regclass('unanimity_journal_schema')) = 0";
 
-/// Whether the journal's tables exist, at this version or an older one.
-pub async fn has_journal(client: &Client, label: &str) -> Result<bool, DbError> {
-    Ok(check(client, label, &JOURNAL).await?.is_some())
+/// The journal's version, or `None` if its tables do not exist.
+pub async fn journal_version(client: &Client, label: &str) -> Result<Option<usize>, DbError> {
+    check(client, label, &JOURNAL).await
 }
 
 /// Migrates the journal and lock tables, like [`migrate_schema`]. Rejects a schema that has
@@ -377,77 +339,42 @@ pub async fn migrate_journal(client: &Client, label: &str) -> Result<(), DbError
         }
         migrate(client, label).await?;
     }
-    migrate_schema(client, label, &JOURNAL).await
+    migrate_schema(client, label, &JOURNAL).await?;
+    require(client, label, &GENERATION).await
 }
 
-/// An addition that is retried until it succeeds, over the caller's existing connection.
-#[derive(Debug)]
-pub struct PendingAddition {
-    addition: &'static Addition,
-    state: Added,
-    next_try: Option<Instant>,
-}
-
-impl PendingAddition {
-    /// An addition that has not been attempted yet.
-    pub fn new(addition: &'static Addition) -> Self {
-        Self { addition, state: Added::Later, next_try: None }
-    }
-
-    /// Applies the addition if an attempt is due, and returns whether it is in place. If this role
-    /// lacks the privileges, only checks for it, because the tables' owner can apply it at any
-    /// time.
-    pub async fn poll(&mut self, client: &Client, label: &str) -> Result<bool, DbError> {
-        let is_due = self.next_try.is_none_or(|at| Instant::now() >= at);
-        if self.state != Added::Yes && is_due {
-            self.next_try = Some(Instant::now() + RETRY_AFTER);
-            self.state = if self.state == Added::Later {
-                add(client, label, self.addition).await?
-            } else {
-                let failed = |error: ServerError| server_error(label, error);
-                let is_applied = is_applied(client, self.addition).await.map_err(failed)?;
-                if is_applied { Added::Yes } else { Added::Refused }
-            };
-        }
-        Ok(self.state == Added::Yes)
-    }
-}
-
-/// Applies an addition, unless its tables are locked or owned by another role. In that case, logs
-/// who can apply it and what services lack until then.
-pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Added, DbError> {
+/// Applies an addition. Fails if this role may not alter its tables, or if they stay locked.
+async fn require(client: &Client, label: &str, addition: &Addition) -> Result<(), DbError> {
     let failed = |error: ServerError| server_error(label, error);
-    if is_applied(client, addition).await.map_err(failed)? {
-        return Ok(Added::Yes);
+    let deadline = Instant::now() + PATIENCE;
+    let mut failure = None;
+    // A transaction that has waited for another process may not see the objects that it created.
+    while !is_applied(client, addition).await.map_err(failed)? {
+        if let Some(error) = failure {
+            wait_to_retry(client, label, addition.table, error, deadline).await?;
+        }
+        let client = &client.separate();
+        let Err(error) = add_in_transaction(client, addition).await else { break };
+        client.end("ROLLBACK", None).await.map_err(failed)?;
+        failure = Some(error);
     }
-    let client = &client.separate();
-    let Err(error) = add_in_transaction(client, addition).await else { return Ok(Added::Yes) };
-    client.end("ROLLBACK", None).await.map_err(failed)?;
-    // Check again: a transaction that waited for another process may not see the objects that
-    // process created.
-    if is_applied(client, addition).await.map_err(failed)? {
-        return Ok(Added::Yes);
+    Ok(())
+}
+
+/// Like [`require`], for tables that only some services need.
+async fn add_or_warn(
+    client: &Client,
+    label: &str,
+    addition: &Addition,
+    consequence: &str,
+) -> Result<(), DbError> {
+    match require(client, label, addition).await {
+        Err(error) if !error.is_disconnect() && !client.is_closed() => {
+            tracing::warn!(server = label, table = addition.table, "{consequence}: {error}");
+            Ok(())
+        }
+        added => added,
     }
-    let (without, table) = (addition.without, addition.table);
-    if is_lock_conflict(&error) {
-        let seconds = RETRY_AFTER.as_secs();
-        tracing::info!(
-            server = label,
-            table,
-            "{without} for now, because the table is in use; retrying the schema change in \
-             {seconds} s"
-        );
-        return Ok(Added::Later);
-    }
-    let (owner, error) = (owner_of(client, table).await, error.message);
-    tracing::warn!(
-        server = label,
-        table,
-        error,
-        "{without} until the owner of the table{owner} runs the output of `unanimity migrate \
-         --print-sql`"
-    );
-    Ok(Added::Refused)
 }
 
 async fn is_applied(client: &Client, addition: &Addition) -> Result<bool, ServerError> {
@@ -470,7 +397,14 @@ async fn add_in_transaction(client: &Client, addition: &Addition) -> Result<(), 
 
 /// Migrates the lock tables, like [`migrate_schema`].
 pub async fn migrate(client: &Client, label: &str) -> Result<(), DbError> {
-    migrate_schema(client, label, &LOCKS).await
+    migrate_schema(client, label, &LOCKS).await?;
+    require(client, label, &LOCK_FUNCTIONS).await
+}
+
+/// Migrates the tables of the event bus, like [`migrate_schema`].
+pub async fn migrate_bus(client: &Client, label: &str) -> Result<(), DbError> {
+    migrate_schema(client, label, &BUS).await?;
+    require(client, label, &LATE_GROUPS).await
 }
 
 /// Applies the missing steps. `label` names the database in errors. The client must have no open

@@ -30,8 +30,7 @@ pub const NEW_SESSION_ID: &str = "(1::bigint << 40) + (random() * 2 ^ 52)::bigin
 pub struct Scope(String);
 
 impl Scope {
-    /// The name of a channel or a lock in this schema. The schema `public` uses `name` itself, as
-    /// earlier releases do in every schema.
+    /// The name of a channel or a lock in this schema. The schema `public` uses `name` itself.
     pub fn name(&self, name: &str) -> String {
         format!("{name}{}", self.0)
     }

@@ -26,15 +26,9 @@ const ACK_FLOORS: &str = "SELECT g.group_id, least(m.last_position, o.head - 1, 
      FROM bus_groups g CROSS JOIN bus_meta m LEFT JOIN (\
        SELECT group_id, min(head) AS head FROM bus_lines WHERE owner = $1 GROUP BY group_id\
      ) AS o ON o.group_id = g.group_id WHERE g.group_id = ANY($2)";
-/// Finds the function that subscribes a group, which differs between this release, the previous one
-/// and 0.1.0.
-const JOIN_FUNCTION: &str = "SELECT CASE \
-     WHEN to_regprocedure('unanimity_bus_subscribe(text, bigint, text, bigint, bigint)') \
-         IS NOT NULL THEN 'unanimity_bus_subscribe($1, $2, $3, $4, $5)' \
-     WHEN to_regprocedure('unanimity_bus_join(text, bigint, text, bigint, bigint)') \
-         IS NOT NULL THEN 'unanimity_bus_join($1, $2, $3, $4, $5)' END";
-/// The function from 0.1.0, which does not deliver earlier events to a new group.
-const LEGACY_JOIN: &str = "unanimity_bus_join($1, $2, $3)";
+/// Finds the function that subscribes a group, which has another name in version 2 of the tables.
+const JOIN_FUNCTION: &str = "SELECT \
+     to_regprocedure('unanimity_bus_subscribe(text, bigint, text, bigint, bigint)') IS NULL";
 const DROP: &str = "SELECT unanimity_bus_drop($1)";
 const REDRIVE: &str = "SELECT unanimity_bus_redrive($1, $2)";
 const PARKED: &str = "SELECT p.event_id, p.stream, p.kind, p.body, g.name, p.attempts, p.message, \
@@ -113,11 +107,11 @@ pub(super) async fn join(
         None => format!("{PRIVATE_GROUP_PREFIX}{session}/{}", random_id()?),
     };
     let found = connection.query(JOIN_FUNCTION, &[]).await?;
-    let function: Option<&str> = found.first().and_then(|row| row.get(0));
-    let join = format!("SELECT {}", function.unwrap_or(LEGACY_JOIN));
+    let is_renamed = found.first().is_some_and(|row| row.get(0));
+    let function = if is_renamed { "unanimity_bus_join" } else { "unanimity_bus_subscribe" };
+    let join = format!("SELECT {function}($1, $2, $3, $4, $5)");
     let parameters: [&(dyn ToSql + Sync); 5] = [&group_name, &owner, &kind, &earlier_max, &behind];
-    let count = if function.is_some() { 5 } else { 3 };
-    let rows = connection.query_within(JOIN_TIMEOUT, &join, &parameters[..count]).await?;
+    let rows = connection.query_within(JOIN_TIMEOUT, &join, &parameters).await?;
     let missing = || QueryError::Unavailable("the server did not create the group".to_owned());
     Ok(rows.first().ok_or_else(missing)?.get(0))
 }

@@ -18,7 +18,6 @@ use super::wakeups::KINDS;
 use crate::base::sync::lock;
 use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::Statement;
-use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
 use crate::events::member::Member;
 use crate::events::request::BusQueue;
 use crate::protocol::retry::Backoff;
@@ -64,8 +63,6 @@ struct Session {
     /// The position at which retention resumes.
     cursor: i64,
     retain_at: Instant,
-    /// The schema addition that lets new groups start with earlier events.
-    late_groups: PendingAddition,
 }
 
 /// The state of one connection.
@@ -85,7 +82,6 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
         has_released: false,
         cursor: 0,
         retain_at: Instant::now(),
-        late_groups: PendingAddition::new(&LATE_GROUPS),
     };
     let mut delays = Backoff::doubling(BACKOFF_MIN, BACKOFF_MAX);
     loop {
@@ -109,7 +105,6 @@ impl Session {
     async fn serve_connection(&mut self) -> Result<(), QueryError> {
         let inner = self.inner.clone();
         let mut connection = self.open().await?;
-        self.add_late_groups(&connection).await?;
         let id = self.establish(&connection).await?;
         connection.listen(KINDS).await?;
         connection.listen("unanimity_bus").await?;
@@ -132,12 +127,6 @@ impl Session {
                 }
             }
         }
-    }
-
-    /// Upgrades the tables of an older release, if an attempt is due.
-    async fn add_late_groups(&mut self, connection: &Connection) -> Result<(), QueryError> {
-        let added = self.late_groups.poll(&connection.client, &self.inner.server.label).await;
-        added.map(drop).map_err(|error| QueryError::Unavailable(error.to_string()))
     }
 
     /// Opens a connection. Releases all claims if that takes too long.
@@ -318,7 +307,6 @@ impl Session {
         lock(&self.inner.wakeups).set_others(id, seen.keys().copied());
         heartbeat.others = seen;
         self.check_groups(connection, id).await?;
-        self.add_late_groups(connection).await?;
         for _ in 0..RETAIN_BATCHES {
             if self.cursor == 0 && Instant::now() < self.retain_at {
                 break;

@@ -14,7 +14,7 @@ use super::PostgresBusOptions;
 use super::wakeups::{KINDS, Wakeups};
 use crate::base::sync::lock;
 use crate::db::DbError;
-use crate::db::postgres::migration::{BUS, migrate_schema};
+use crate::db::postgres::migration::migrate_bus;
 use crate::db::postgres::{self, ConnectionOptions, Server, ServerError, SynchronousCommit};
 use crate::events::EventBusError;
 use crate::events::member::Member;
@@ -225,7 +225,7 @@ pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Session, QueryErro
     let notified = Arc::clone(inner);
     let connection =
         Session::open(&inner.server, &OPTIONS, SETTING, move |it| notified.notified(&it)).await?;
-    let migration = migrate_schema(&connection.client, &inner.server.label, &BUS);
+    let migration = migrate_bus(&connection.client, &inner.server.label);
     let late = |_| QueryError::Unavailable("the server is not responding".to_owned());
     let migrated = timeout(OPTIONS.answer_timeout, migration).await.map_err(late)?;
     migrated.map_err(|error: DbError| {

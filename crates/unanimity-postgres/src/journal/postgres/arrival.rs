@@ -28,8 +28,7 @@ use crate::base::failpoint;
 use crate::db::postgres::copy::TableRows;
 use crate::db::postgres::describe;
 use crate::db::postgres::migration::{
-    BUS, BYTES, JOURNAL, JOURNAL_SCHEMA_KNOWN, LATE_GROUPS, add, create_event_tables,
-    create_run_tables, migrate_journal, migrate_schema,
+    JOURNAL, create_event_tables, create_run_tables, migrate_bus, migrate_journal,
 };
 use crate::journal::moving::{
     Copied, Destination, FinalRows, MovedCoordination, POLL_INTERVAL, Stage, is_arriving,
@@ -41,6 +40,10 @@ use crate::model::stream::{Snapshot, StreamEvent};
 
 /// The schema version during a move. No release uses it.
 const ARRIVING_VERSION: i32 = 1_000_000;
+/// Ends the move. If an older release has begun it, the next start migrates the tables.
+const RESET_VERSION: &str = "UPDATE unanimity_journal_schema SET version = CASE WHEN EXISTS (\
+     SELECT FROM pg_constraint WHERE conrelid = 'journal_instances'::regclass \
+         AND conname = 'this_journal_needs_an_upgrade_of_unanimity') THEN 3 ELSE 1 END";
 const ARRIVING: &str = "arriving";
 /// The size of each `COPY` message sent to the server.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -97,7 +100,7 @@ impl PostgresArrival {
         let mut arrival = Self { runtime, inner, connection, statements: None, cluster, stage };
         arrival.stage = arrival.runtime.block_on(arrival.prepare())?;
         if let Stage::Arriving(_) = arrival.stage {
-            let statements = batch::prepare(&arrival.connection, true, false);
+            let statements = batch::prepare(&arrival.connection, false);
             let statements = arrival.runtime.block_on(statements);
             arrival.statements = Some(arrival.at(statements)?);
         }
@@ -133,7 +136,6 @@ impl PostgresArrival {
             return Ok(Stage::Arriving(copied));
         }
         migrate_journal(&connection.client, label).await?;
-        add(&connection.client, label, &BYTES).await?;
         if !create_event_tables(&connection.client, label).await?
             || !create_run_tables(&connection.client, label, true).await?
         {
@@ -142,8 +144,7 @@ impl PostgresArrival {
                  output of `unanimity migrate --print-sql`",
             ));
         }
-        migrate_schema(&connection.client, label, &BUS).await?;
-        add(&connection.client, label, &LATE_GROUPS).await?;
+        migrate_bus(&connection.client, label).await?;
         let known = "SELECT value FROM journal_meta WHERE key = 'cluster'";
         let known = self.at(connection.query(known, &[]).await)?;
         if known.first().is_some_and(|row| row.get::<_, &str>(0) == self.cluster.as_str()) {
@@ -408,10 +409,8 @@ impl Destination for PostgresArrival {
                 connection.query(ADVANCE_GROUP_IDS, &[]).await?;
             }
             failpoint::hit("move", "before_commit");
-            let begin =
-                format!("UPDATE {} SET version = {JOURNAL_SCHEMA_KNOWN}", JOURNAL.version_table);
-            connection.batch_execute(&begin).await?;
-            connection.batch_execute(&run_table::version_sql()).await?;
+            connection.batch_execute(RESET_VERSION).await?;
+            connection.batch_execute(run_table::ENABLE_IF_USED).await?;
             let meta = "UPDATE journal_meta SET key = 'cluster', value = $2 WHERE key = $1";
             connection.query(meta, &[&ARRIVING, &cluster.as_str()]).await.map(drop)
         })?;
@@ -427,9 +426,7 @@ impl Destination for PostgresArrival {
                 "TRUNCATE coordination_transactions, coordination_operations, \
                  coordination_records, coordination_events, coordination_event_snapshots, \
                  coordination_projections, workflow_records, workflow_runs, workflow_labels; \
-                 DELETE FROM journal_meta; \
-                 UPDATE {} SET version = {JOURNAL_SCHEMA_KNOWN}",
-                JOURNAL.version_table
+                 DELETE FROM journal_meta; {RESET_VERSION}"
             );
             connection.batch_execute(&sql).await
         })

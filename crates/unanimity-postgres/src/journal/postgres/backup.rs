@@ -21,8 +21,7 @@ use super::writing::rewind;
 use crate::base::clock;
 use crate::db::postgres::describe;
 use crate::db::postgres::migration::{
-    BYTES, HAS_QUEUE_TAILS, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables,
-    create_run_tables, migrate_journal,
+    JOURNAL_VERSION, create_event_tables, create_run_tables, migrate_journal,
 };
 use crate::db::private;
 use crate::journal::{BackupSummary, JournalError, NoteChange};
@@ -40,7 +39,7 @@ const TABLES: [&str; 4] = [
     "coordination_records",
     "coordination_operations",
 ];
-/// Omitted if there are no events, so that version 0.1.0 can restore the backup.
+/// Omitted if there are no events, because a journal may lack these tables.
 const EVENT_TABLES: [&str; 3] =
     ["coordination_events", "coordination_event_snapshots", "coordination_projections"];
 /// Exceeds the number of fencing tokens that can have been issued since the backup. Stores reject
@@ -48,10 +47,6 @@ const EVENT_TABLES: [&str; 3] =
 pub(crate) const TOKENS_GAP: i64 = 16 << 40;
 const COLUMNS: &str = "SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) \
      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
-
-/// Replaces the column `steps_summary`, so that an earlier release can restore a queue with a tail.
-const COUNTED_SUMMARY: &str = "coalesce(CASE WHEN starts_with(coordination_id, 'unanimity.queue/') \
-     THEN unanimity_journal_count_tail(coordination_id, steps_summary) END, steps_summary)";
 
 /// A file writer that keeps a running checksum.
 struct ChecksummedFile {
@@ -88,21 +83,14 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     let head = format!("{MARK}{schema}\n{TOKENS}{tokens}\n");
     output.put(head.as_bytes()).map_err(failed)?;
     let event_tables = if has_events(connection).await? { &EVENT_TABLES[..] } else { &[] };
-    let run_tables = if schema == JOURNAL_SCHEMA_WITH_RUNS { &run_table::TABLES[..] } else { &[] };
-    let has_tails = connection.query(&format!("SELECT {HAS_QUEUE_TAILS}"), &[]).await?;
-    let has_tails = first::<bool>(&has_tails)? && !run_tables.is_empty();
+    let has_runs = run_table::are_enabled(connection).await?;
+    let run_tables = if has_runs { &run_table::TABLES[..] } else { &[] };
     for table in TABLES.iter().chain(event_tables).chain(run_tables) {
         let rows = connection.query(COLUMNS, &[table]).await?;
         let columns: &str = first(&rows)?;
         let from = format!("COPY {table} ({columns})");
         output.put(format!("{from} FROM stdin;\n").as_bytes()).map_err(failed)?;
-        let selected = if has_tails {
-            columns.replace("steps_summary", COUNTED_SUMMARY)
-        } else {
-            columns.into()
-        };
-        let copy = format!("COPY (SELECT {selected} FROM {table}) TO STDOUT");
-        let copied = connection.client.raw().copy_out(&copy).await;
+        let copied = connection.client.raw().copy_out(&format!("{from} TO STDOUT")).await;
         let mut copied = pin!(copied.map_err(unavailable)?);
         while let Some(rows) = copied.next().await {
             output.put(&rows.map_err(unavailable)?).map_err(failed)?;
@@ -161,7 +149,6 @@ pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
     runtime.block_on(async {
         let connection = inner.connect().await.map_err(|error| error.at(inner.label()))?;
         migrate_journal(&connection.client, inner.label()).await?;
-        add(&connection.client, inner.label(), &BYTES).await?;
         let keeps_events = create_event_tables(&connection.client, inner.label()).await?;
         create_run_tables(&connection.client, inner.label(), true).await?;
         let known = connection.query("SELECT 1 FROM coordination_transactions LIMIT 1", &[]).await;
@@ -207,7 +194,7 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     next(&mut line)?;
     let schema = number(&line, MARK)
         .ok_or_else(|| invalid("the file is not a backup of a PostgreSQL journal"))?;
-    if schema > i64::from(JOURNAL_SCHEMA_WITH_RUNS) {
+    if schema > i64::from(JOURNAL_VERSION) {
         return Err(invalid("the backup was made by a newer release; install that release"));
     }
     next(&mut line)?;
@@ -237,12 +224,10 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
             .query("UPDATE coordination_event_counter SET last_position = $1", &[&position])
             .await?;
     }
-    // The runs of an earlier release's backup are indexed when the version is raised again.
-    let version = format!(
-        "UPDATE {} SET version = {schema} WHERE version <> {schema}",
-        JOURNAL.version_table
-    );
-    connection.batch_execute(&version).await?;
+    // A backup of version 2 has its runs, but not yet the key that says so.
+    if schema == 2 {
+        connection.batch_execute("INSERT INTO journal_meta VALUES ('runs', 'indexed')").await?;
+    }
     connection.batch_execute(&mark_restored_sql()).await?;
     let notes = "DELETE FROM journal_meta WHERE starts_with(key, $1) AND key <> $2";
     connection.query(notes, &[&KEY_PREFIX, &UNSTATED_AGE_KEY]).await?;

@@ -157,7 +157,7 @@ impl Streams for PostgresJournal {
     }
 
     fn is_notified(&self) -> bool {
-        !self.inner.polls.is_needed() && self.inner.outbox.peers.all_announce_events()
+        !self.inner.polls.is_needed()
     }
 
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {

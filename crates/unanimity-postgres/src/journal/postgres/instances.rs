@@ -7,15 +7,13 @@
 //! that others have adopted since.
 //!
 //! Behind a pooler in transaction mode, an instance cannot hold the lock. It dates its heartbeats
-//! ahead instead, so that every release grants it as much time as one that holds its lock.
+//! ahead instead, so that it gets as much time as one that holds its lock.
 //!
 //! Invariants: an instance on this machine is considered dead as soon as its process exits; an
 //! instance that may only have lost its connection gets a grace period; an instance without a row
 //! is dead.
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep_until, timeout};
@@ -23,13 +21,11 @@ use tokio::time::{sleep_until, timeout};
 use super::error::{Connection, Result, Session, StorageError};
 use super::horizon::Watch;
 use super::shared::{HealthSource, Inner};
-use super::table::{first, get};
-use crate::db::postgres::migration::{HAS_QUEUE_TAILS, PendingAddition};
+use super::table::get;
 use crate::db::process;
 use crate::journal::OwnerState;
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
-use crate::model::workflow::sleep::REGISTERS;
 
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The timeout for deleting this instance's row on shutdown. If that fails, other instances detect
@@ -52,33 +48,23 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
      FROM journal_instances i WHERE $1::text[] IS NULL OR i.instance_id = ANY($1::text[]) \
      ORDER BY i.started_at";
 
-/// Also returns whether queues may have tails, and the other instances that may be alive.
-static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "INSERT INTO journal_instances (instance_id, lock_key, machine, process, heartbeat_at) \
-         VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3, \
-             clock_timestamp() + make_interval(secs => $4)) \
-         ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = excluded.heartbeat_at \
-         RETURNING {HAS_QUEUE_TAILS} AND NOT EXISTS (SELECT FROM journal_instances \
-             WHERE substr(instance_id, 21, 4) <> '{REGISTERS:04x}'), \
-         ARRAY(SELECT instance_id::text FROM journal_instances WHERE instance_id <> $1::text \
-             AND heartbeat_at > clock_timestamp() - interval '1 minute')"
-    )
-});
+/// Also returns whether another instance may be alive.
+const HEARTBEAT: &str = "INSERT INTO journal_instances \
+     (instance_id, lock_key, machine, process, heartbeat_at) \
+     VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3, \
+         clock_timestamp() + make_interval(secs => $4)) \
+     ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = excluded.heartbeat_at \
+     RETURNING EXISTS (SELECT FROM journal_instances WHERE instance_id <> $1::text \
+         AND heartbeat_at > clock_timestamp() - interval '1 minute')";
 
 const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
 /// Deletes rows of dead instances that own nothing. A live instance re-inserts its row at the next
-/// heartbeat. That of an earlier release goes in any case, because it rules out `tails`.
-static DELETE_DEAD: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "DELETE FROM journal_instances i WHERE i.instance_id = ANY($1::text[]) \
-         AND i.heartbeat_at < clock_timestamp() - interval '1 minute' \
-         AND (substr(i.instance_id, 21, 4) <> '{REGISTERS:04x}' OR NOT EXISTS \
-         (SELECT FROM coordination_transactions t WHERE t.owner = i.instance_id \
-          AND t.completed_at IS NULL))"
-    )
-});
+/// heartbeat.
+const DELETE_DEAD: &str = "DELETE FROM journal_instances i WHERE i.instance_id = ANY($1::text[]) \
+     AND i.heartbeat_at < clock_timestamp() - interval '1 minute' \
+     AND NOT EXISTS (SELECT FROM coordination_transactions t WHERE t.owner = i.instance_id \
+         AND t.completed_at IS NULL)";
 
 /// The instances that have a row.
 pub(crate) struct Instances {
@@ -88,7 +74,7 @@ pub(crate) struct Instances {
     /// The operating-system process of each instance, for display.
     pub(crate) processes: HashMap<InstanceId, String>,
     /// The latest time until which each other live instance counts as such without a heartbeat.
-    leases: HashMap<InstanceId, Timestamp>,
+    pub(crate) leases: HashMap<InstanceId, Timestamp>,
 }
 
 /// Opens the connection that holds this instance's lock, and writes its row.
@@ -99,9 +85,8 @@ pub(crate) async fn join(inner: &Inner) -> Result<Session> {
 }
 
 /// Sends heartbeats and notifications until the writer exits, then deletes this instance's row.
-/// Also applies the additions whose tables were locked when the journal was opened.
-pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddition; 2]) {
-    let ([mut bytes, mut tails], mut watch) = (additions, Watch::new());
+pub(crate) async fn run(inner: &Inner, joined: Session) {
+    let mut watch = Watch::new();
     let (mut connection, channel) = (Some(joined), inner.channel());
     let mut ended = inner.has_writer_exited.subscribe();
     let mut beat_at = Instant::now();
@@ -126,15 +111,6 @@ pub(crate) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
             Some(connection) => {
                 let kept = keep_alive(inner, connection).await;
                 if kept.is_ok() {
-                    // If the connection has failed, the next heartbeat detects it.
-                    let has_bytes = bytes.poll(&connection.client, inner.label()).await;
-                    inner.has_bytes.store(matches!(has_bytes, Ok(true)), Ordering::Relaxed);
-                    let has_tails = tails.poll(&connection.client, inner.label()).await;
-                    for error in
-                        [has_bytes, has_tails].into_iter().filter_map(std::result::Result::err)
-                    {
-                        tracing::warn!(%error, "cannot update the journal's tables yet");
-                    }
                     watch.poll(connection, inner.label()).await;
                 }
                 kept
@@ -187,11 +163,8 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
     let (machine, process) = (process::machine(), process::process());
     let ahead = inner.takeover_delay().saturating_sub(inner.options.grace).as_secs_f64();
     let own = inner.own.as_str();
-    let rows = session.query_prepared(&HEARTBEAT, &[&own, &machine, &process, &ahead]).await?;
-    inner.has_tails.store(first(&rows)?, Ordering::Relaxed);
-    for row in &rows {
-        inner.outbox.peers.found(&get::<Vec<&str>>(row, 1)?);
-    }
+    let rows = session.query_prepared(HEARTBEAT, &[&own, &machine, &process, &ahead]).await?;
+    inner.outbox.peers.found(super::table::first(&rows)?);
     Ok(())
 }
 
@@ -201,7 +174,7 @@ pub(crate) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) ->
         return Ok(());
     }
     let ids: Vec<&str> = dead.iter().map(InstanceId::as_str).collect();
-    connection.query(DELETE_DEAD.as_str(), &[&ids]).await.map(drop)
+    connection.query(DELETE_DEAD, &[&ids]).await.map(drop)
 }
 
 /// The state of each of these other instances. One without a row is dead.
@@ -261,15 +234,4 @@ pub(crate) async fn list(
         list.push(id);
     }
     Ok(instances)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_migration_recognizes_the_instances_that_register() {
-        let migration = include_str!("../../db/migrations/postgres_journal/added_queue_tails.sql");
-        let expected = format!(" <> '{:04x}'", super::REGISTERS);
-        let comparisons: Vec<_> = migration.split("instance_id, 21, 4)").skip(1).collect();
-        assert!(!comparisons.is_empty() && comparisons.iter().all(|it| it.starts_with(&expected)));
-    }
 }

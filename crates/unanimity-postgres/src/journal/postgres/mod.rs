@@ -11,7 +11,8 @@
 //! batch, `tails` appends to busy queues and locks contended rows, `notifications` announces
 //! messages to other processes, and `horizon` warns about transactions that hold back vacuum.
 //! `read_only` serves the queries of a journal without a writer. `polling` replaces notifications
-//! behind a pooler, and `silence` detects a server that has vanished.
+//! behind a pooler, `silence` detects a server that has vanished, and `gate` keeps out other
+//! generations.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -26,9 +27,11 @@ mod changes;
 mod deliveries;
 mod error;
 mod event_table;
+mod gate;
 mod horizon;
 mod instances;
 mod notifications;
+mod older;
 mod options;
 mod polling;
 mod pool;
@@ -77,8 +80,7 @@ use crate::base::clock::now;
 use crate::base::sync::{join_unless_current, lock};
 use crate::db::instance;
 use crate::db::postgres::migration::{
-    BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
-    migrate_journal,
+    create_event_tables, create_run_tables, journal_version, migrate_journal,
 };
 use crate::db::postgres::{ConsensusLog, consensus_log, is_full};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
@@ -105,8 +107,6 @@ struct Opened {
     writer: (Connection, Statements),
     /// The connection that holds this instance's lock.
     joined: Session,
-    /// The `bytes` column and the tails of queues, which may have to be added later.
-    additions: [PendingAddition; 2],
 }
 
 impl PostgresJournal {
@@ -119,7 +119,13 @@ impl PostgresJournal {
             .name("unanimity-journal".to_owned())
             .spawn(move || run_thread(&shared, sender))
             .map_err(|error| JournalError::no_thread(COMPONENT, &error))?;
-        let cluster = opened.recv().unwrap_or(Err(JournalError::Closed))?;
+        let cluster = match opened.recv().unwrap_or(Err(JournalError::Closed)) {
+            Err(_) if inner.is_left_unmigrated.load(Ordering::Acquire) => {
+                let options = inner.options.clone();
+                return Self::open(dsn, PostgresJournalOptions { is_read_only: true, ..options });
+            }
+            opened => opened?,
+        };
         let process = std::process::id();
         Ok(Self { cluster, inner, thread: Mutex::new(Some(thread)), process })
     }
@@ -172,7 +178,7 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
         inner.has_writer_exited.send_replace(true);
     };
     runtime.block_on(async {
-        let heartbeats = instances::run(inner, opened.joined, opened.additions);
+        let heartbeats = instances::run(inner, opened.joined);
         let streams = reader::run_streams(inner, asked);
         let (polls, silence) = (polling::run(inner), writing::silence::run(inner));
         tokio::join!(writing, reader.run(received), streams, heartbeats, polls, silence);
@@ -218,7 +224,7 @@ async fn connect_to_journal(inner: &Inner) -> Result<Connection, JournalError> {
     // A read-only command fails immediately if there is no journal yet.
     let patience = if inner.options.must_exist { Duration::ZERO } else { super::moving::PATIENCE };
     arrival::wait_until_arrived(&connection, label, patience).await?;
-    if inner.options.must_exist && !has_journal(&connection.client, label).await? {
+    if inner.options.must_exist && journal_version(&connection.client, label).await?.is_none() {
         let reason =
             "this database has no journal; one is created when a service first uses the database";
         return Err(JournalError::open(label, reason));
@@ -229,16 +235,19 @@ async fn connect_to_journal(inner: &Inner) -> Result<Connection, JournalError> {
 async fn open(inner: &Inner) -> Result<Opened, JournalError> {
     let label = inner.label();
     let connection = connect_to_journal(inner).await?;
+    // Tables that no service has used cannot be read, and hold nothing for an older release.
+    if gate::check(&connection, inner).await?
+        && !inner.options.migrates
+        && stored_cluster(&connection).await.is_ok()
+    {
+        inner.is_left_unmigrated.store(true, Ordering::Release);
+        return Err(JournalError::Closed);
+    }
     migrate_journal(&connection.client, label).await?;
-    let mut bytes = PendingAddition::new(&BYTES);
-    let has_bytes = bytes.poll(&connection.client, label).await?;
-    inner.has_bytes.store(has_bytes, Ordering::Relaxed);
     let has_events = create_event_tables(&connection.client, label).await?;
     inner.has_events.store(has_events, Ordering::Relaxed);
     let has_run_tables = create_run_tables(&connection.client, label, true).await?;
     inner.has_run_tables.store(has_run_tables, Ordering::Release);
-    let mut tails = PendingAddition::new(&QUEUE_TAILS);
-    tails.poll(&connection.client, label).await?;
     let opened = async {
         let fsync = connection.query("SELECT current_setting('fsync')", &[]).await?;
         if fsync.first().is_some_and(|row| row.get::<_, &str>(0) == "off") {
@@ -250,8 +259,8 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
         }
         let cluster = cluster(&connection).await?;
         let joined = when_free(inner, instances::join).await?;
-        let statements = writing::batch::prepare(&connection, has_bytes, has_events).await?;
-        Ok(Opened { cluster, writer: (connection, statements), joined, additions: [bytes, tails] })
+        let statements = writing::batch::prepare(&connection, has_events).await?;
+        Ok(Opened { cluster, writer: (connection, statements), joined })
     };
     let opened = opened.await.map_err(|it| cannot_open(label, it))?;
     // If a move has started since the first check, either it has seen this process or this check
@@ -364,8 +373,8 @@ impl Journal for PostgresJournal {
         });
     }
 
-    fn allow_results_in_records(&self, is_allowed: bool) {
-        self.inner.leaves_out_results.store(is_allowed, Ordering::Relaxed);
+    fn needs_migration(&self) -> bool {
+        self.inner.options.is_read_only && !self.inner.options.migrates
     }
 
     fn has_notes(&self) -> bool {

@@ -17,13 +17,12 @@ use super::error::{Connection, Result, StorageError};
 use crate::base::sync::lock;
 use crate::journal::queue::Listener;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::workflow::level::Level;
 
 /// The channel, without its scope.
 pub(crate) const CHANNEL: &str = "unanimity_runs";
 /// The prefix of the notification that a run has published a value.
 const PUBLISHED: &str = "published:";
-/// The prefix of a [`StreamNews`]. Earlier releases ignore a payload without spaces.
+/// The prefix of a [`StreamNews`].
 const STREAMS: &str = "streams:";
 const SEND: &str = "SELECT count(pg_notify($1, it)) FROM unnest($2::text[]) AS it";
 /// Once the notifications of several runs have accumulated, those for readers wait this long for
@@ -45,20 +44,12 @@ pub(crate) enum StreamNews {
 #[derive(Default)]
 pub(crate) struct Peers {
     exist: AtomicBool,
-    all_announce_events: AtomicBool,
 }
 
 impl Peers {
-    /// Takes the ids of the others from a heartbeat.
-    pub(crate) fn found(&self, ids: &[&str]) {
-        let ids: Vec<_> = ids.iter().filter_map(|id| InstanceId::new(id).ok()).collect();
-        self.exist.store(!ids.is_empty(), Ordering::Relaxed);
-        let announce = Level::lowest_of(&ids) >= Level::ANNOUNCED_EVENTS;
-        self.all_announce_events.store(announce, Ordering::Relaxed);
-    }
-
-    pub(crate) fn all_announce_events(&self) -> bool {
-        self.all_announce_events.load(Ordering::Relaxed)
+    /// Takes from a heartbeat whether there are any.
+    pub(crate) fn found(&self, exist: bool) {
+        self.exist.store(exist, Ordering::Relaxed);
     }
 }
 

@@ -35,6 +35,8 @@ pub struct PostgresJournalOptions {
     pub must_exist: bool,
     /// Whether to serve only queries, without registering as a process. Default false.
     pub is_read_only: bool,
+    /// Whether to migrate a journal of an earlier generation, or only to read it. Default true.
+    pub migrates: bool,
 }
 
 impl Default for PostgresJournalOptions {
@@ -51,6 +53,7 @@ impl Default for PostgresJournalOptions {
             portion: 500,
             must_exist: false,
             is_read_only: false,
+            migrates: true,
         }
     }
 }
@@ -61,6 +64,7 @@ impl From<&JournalOptions> for PostgresJournalOptions {
             batch_size_max: options.batch_size_max,
             lazy_wait_max: options.lazy_wait_max,
             pool: options.pool,
+            migrates: options.migrates,
             ..Self::default()
         }
     }

@@ -21,7 +21,7 @@ use super::values::Timestamptz;
 use super::writing::statement::{self, Composition, Parameter};
 use super::writing::tails;
 use super::writing::validation::{CachedCoordination, RowChange, View};
-use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
+use crate::db::postgres::migration::JOURNAL;
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
@@ -114,42 +114,16 @@ pub(crate) async fn version(connection: &Connection) -> Result<u32> {
     Ok(u32::try_from(first::<i32>(&connection.query(&sql, &[]).await?)?).unwrap_or(0))
 }
 
-/// Whether the tables are in use, so that the index has every run.
+/// Whether the tables are in use, so that the index has every run. Version 2 said so by itself.
 pub(crate) async fn are_enabled(connection: &Connection) -> Result<bool> {
-    Ok(version(connection).await? == JOURNAL_SCHEMA_WITH_RUNS)
+    let sql = "SELECT version = 2 OR EXISTS (SELECT FROM journal_meta WHERE key = 'runs') \
+               FROM unanimity_journal_schema";
+    first(&connection.query(sql, &[]).await?)
 }
 
-/// Sets the schema version that goes with the contents, after a restore or a move.
-pub(crate) fn version_sql() -> String {
-    format!(
-        "UPDATE {} SET version = {JOURNAL_SCHEMA_WITH_RUNS} \
-         WHERE EXISTS (SELECT FROM workflow_records)",
-        JOURNAL.version_table
-    )
-}
-
-/// Indexes the runs of earlier releases, and sets the version that those releases cannot open.
-pub(crate) fn enable_sql() -> String {
-    let (table, version) = (JOURNAL.version_table, JOURNAL_SCHEMA_WITH_RUNS);
-    format!(
-        "WITH enabled AS (UPDATE {table} SET version = {version} WHERE version < {version} \
-             RETURNING 1) \
-         INSERT INTO workflow_runs SELECT coordination_id, participating_stores[1], \
-             CASE WHEN state = 'committed' THEN 'completed' \
-                 WHEN completed_at IS NOT NULL THEN 'failed' \
-                 WHEN decision = 'ABORT' THEN 'undoing' \
-                 WHEN owner LIKE 'asleep, %' THEN 'asleep' ELSE 'running' END, \
-             created_at, \
-             CASE WHEN completed_at IS NULL \
-                 THEN substring(owner FROM '^asleep, .* until ([0-9]{{4}}-[^ ]+)$')::timestamptz \
-             END \
-         FROM coordination_transactions WHERE EXISTS (SELECT FROM enabled) \
-             AND coordination_type = 'saga_orchestration' \
-             AND strpos(metadata::text, '\"unanimity.workflow\"') > 0 \
-         ON CONFLICT (run_id) DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at, \
-             workflow = excluded.workflow, created_at = excluded.created_at"
-    )
-}
+/// Marks the tables as in use after a restore or a move, if those have filled them.
+pub(crate) const ENABLE_IF_USED: &str = "INSERT INTO journal_meta SELECT 'runs', 'indexed' \
+     WHERE EXISTS (SELECT FROM workflow_records) ON CONFLICT DO NOTHING";
 
 /// The suspended runs of these workflows that are due, each with its workflow. With `among`, only
 /// those with these ids.

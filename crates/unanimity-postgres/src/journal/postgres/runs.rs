@@ -10,9 +10,8 @@ use super::shared::Inner;
 use super::table::get;
 use super::values::Timestamptz;
 use super::writing::queue::Request;
-use super::{PostgresJournal, instances, reader, run_table};
-use crate::db::instance::can_read_runs;
-use crate::db::postgres::migration::{JOURNAL_SCHEMA_WITH_RUNS, create_run_tables};
+use super::{PostgresJournal, instances, older, reader, run_table};
+use crate::db::postgres::migration::create_run_tables;
 use crate::journal::runs::{Census, DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{Append, JournalReply, OpenCoordination, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
@@ -68,7 +67,7 @@ impl Runs for PostgresJournal {
         self.query(reply, async move |connection, inner| {
             let status = reader::status_without_counts(connection, inner).await?;
             let mut census = Census { status, ..Census::default() };
-            if census.status.schema >= JOURNAL_SCHEMA_WITH_RUNS {
+            if run_table::are_enabled(connection).await? {
                 census.add_queues(&run_table::list(connection, &Census::queue_filter()).await?);
                 census.counts = run_table::count(connection, &query).await?;
             }
@@ -122,24 +121,15 @@ async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {
         }
         inner.has_run_tables.store(true, Ordering::Release);
     }
-    let mut older = older_process(connection, inner).await?;
-    if older.is_none() && !run_table::are_enabled(connection).await? {
+    if !run_table::are_enabled(connection).await? {
         // This reads every coordination once, so it has no time limit.
-        match connection.client.batch_execute(&run_table::enable_sql()).await {
+        match connection.client.batch_execute(older::INDEX_RUNS).await {
             Err(error) if error.code == "42501" => {
                 return Ok(RunSupport::Missing(NO_TABLES.to_owned()));
             }
             done => done.map_err(|error| StorageError::Unavailable(error.to_string()))?,
         }
-        // An older process may have opened the journal just before the upgrade.
-        older = older_process(connection, inner).await?;
     }
-    inner.are_runs_enabled.store(older.is_none(), Ordering::Release);
-    Ok(older.map_or(RunSupport::Enabled, RunSupport::OlderProcess))
-}
-
-async fn older_process(connection: &Connection, inner: &Inner) -> Result<Option<String>> {
-    let mut all = instances::list(connection, inner, None).await?;
-    let older = all.alive.into_iter().find(|id| !can_read_runs(id));
-    Ok(older.map(|id| all.processes.remove(&id).unwrap_or_else(|| format!("instance {id}"))))
+    inner.are_runs_enabled.store(true, Ordering::Release);
+    Ok(RunSupport::Enabled)
 }

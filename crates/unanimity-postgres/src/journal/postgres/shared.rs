@@ -45,17 +45,13 @@ pub(crate) struct Inner {
     pub(crate) options: PostgresJournalOptions,
     /// Whether the writer has written its last record.
     pub(crate) has_writer_exited: watch::Sender<bool>,
-    /// Whether the tables have the column for binary data stored outside the JSON.
-    pub(crate) has_bytes: AtomicBool,
+    /// Set if the journal is of an earlier generation, and must be opened again for reading only.
+    pub(crate) is_left_unmigrated: AtomicBool,
     /// Whether the event tables existed when the journal was opened.
     pub(crate) has_events: AtomicBool,
     /// Whether the tables of workflow runs exist, and whether runs may be recorded.
     pub(crate) has_run_tables: AtomicBool,
     pub(crate) are_runs_enabled: AtomicBool,
-    /// Whether queues could have tails at the latest heartbeat.
-    pub(crate) has_tails: AtomicBool,
-    /// See [`crate::journal::Journal::allow_results_in_records`].
-    pub(crate) leaves_out_results: AtomicBool,
     pub(crate) outbox: Outbox,
     pub(crate) lookups: Lookups,
     pub(crate) woken: Arc<Woken>,
@@ -96,12 +92,10 @@ impl Inner {
             queue: Queue::default(),
             options,
             has_writer_exited: watch::Sender::new(false),
-            has_bytes: AtomicBool::new(false),
+            is_left_unmigrated: AtomicBool::new(false),
             has_events: AtomicBool::new(false),
             has_run_tables: AtomicBool::new(false),
             are_runs_enabled: AtomicBool::new(false),
-            has_tails: AtomicBool::new(false),
-            leaves_out_results: AtomicBool::new(false),
             outbox: Outbox::default(),
             lookups: Lookups::default(),
             woken: Arc::default(),
@@ -225,11 +219,7 @@ impl Inner {
             let scope = session.scope_of("journal_meta").await?;
             self.scope.get_or_init(|| scope);
         }
-        // Earlier releases announce on the same channel in every schema.
-        session.listen(CHANNEL).await?;
-        if self.channel() != CHANNEL {
-            session.listen(&self.channel()).await?;
-        }
+        session.listen(&self.channel()).await?;
         Ok(session)
     }
 

@@ -129,7 +129,7 @@ async fn run_due(
     let candidates = std::mem::take(&mut inner.state().wire.candidates);
     schedule.batch_delay = BATCH_DELAY_MAX.min(schedule.batch_delay * 2);
     if inner.options.detects {
-        let is_suspected = may_close_cycle(inner, connection, &candidates).await?;
+        let is_suspected = may_close_cycle(connection, &candidates).await?;
         if is_suspected || candidates.is_empty() {
             schedule.batch_delay = BATCH_DELAY;
         }
@@ -151,12 +151,11 @@ async fn run_due(
 
 /// Whether one of these new waiters may have completed a cycle.
 async fn may_close_cycle(
-    inner: &Arc<Inner>,
     connection: &Connection,
     candidates: &[RequesterId],
 ) -> Result<bool, QueryError> {
-    if candidates.is_empty() || !inner.has_functions.load(Ordering::Relaxed) {
-        return Ok(!candidates.is_empty());
+    if candidates.is_empty() {
+        return Ok(false);
     }
     let names: Vec<&str> = candidates.iter().map(RequesterId::as_str).collect();
     let rows = connection.query(MAY_CLOSE_CYCLE, &[&names]).await?;
@@ -193,9 +192,6 @@ async fn sweep(
 /// Notifies the engines of the coordinations in their journals that hold orphaned locks, and
 /// returns whether there are any.
 async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<bool, QueryError> {
-    if !inner.has_functions.load(Ordering::Relaxed) {
-        return Ok(false);
-    }
     let rows = connection.query(ORPHANED, &[]).await?;
     let mut has_orphaned = false;
     for listener in inner.driver.listeners().iter().filter(|_| !rows.is_empty()) {

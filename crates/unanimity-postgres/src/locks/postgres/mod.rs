@@ -343,7 +343,7 @@ impl LockManager for PostgresLockManager {
     }
 
     fn keeps_orphaned(&self) -> bool {
-        self.inner.has_functions.load(Ordering::Relaxed)
+        true
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {

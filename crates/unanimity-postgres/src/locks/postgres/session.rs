@@ -10,7 +10,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::unbounded_channel;
@@ -23,7 +22,7 @@ use super::shared::{Inner, State};
 use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::postgres::NEW_SESSION_ID;
-use crate::db::postgres::migration::{LOCK_FUNCTIONS, LOCK_OWNERS, PendingAddition, migrate};
+use crate::db::postgres::migration::migrate;
 use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
@@ -54,9 +53,8 @@ const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.loc
 /// Maintains a session until the manager's tasks are stopped, then returns the connection, if any.
 pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
     let mut delays = BACKOFF;
-    let mut functions = [&LOCK_FUNCTIONS, &LOCK_OWNERS].map(PendingAddition::new);
     loop {
-        match serve_connection(inner, &mut functions, &mut delays).await {
+        match serve_connection(inner, &mut delays).await {
             Ok(connection) => return Some(connection),
             Err(error) => {
                 inner.connection_failed(error, None);
@@ -72,7 +70,6 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
 /// Serves one connection, and returns it when the manager's tasks are stopped.
 async fn serve_connection(
     inner: &Arc<Inner>,
-    functions: &mut [PendingAddition; 2],
     delays: &mut Delays,
 ) -> Result<Arc<Connection>, QueryError> {
     let (notifications, mut received) = unbounded_channel();
@@ -82,7 +79,7 @@ async fn serve_connection(
     });
     let closed = || QueryError::Unavailable("the lock manager is closed".to_owned());
     let mut connection = inner.until_stopping(Box::pin(connecting)).await.ok_or_else(closed)??;
-    set_up(inner, functions, &connection).await?;
+    set_up(inner, &connection).await?;
     let session = establish(inner, &connection).await?;
     delays.reset();
     let interval = inner.options.session_timeout / 5;
@@ -100,7 +97,6 @@ async fn serve_connection(
                 let began = Instant::now();
                 connection.hold(&format!("unanimity_lock_session {session}")).await?;
                 reconcile(inner, &connection, session).await?;
-                add_functions(inner, functions, &connection).await?;
                 next_reconcile = Instant::now() + interval.max(pace.pause_after(began.elapsed()));
             }
             () = inner.grant_awaited.notified(), if connection.is_pooled() => {
@@ -122,11 +118,7 @@ async fn serve_connection(
     }
 }
 
-async fn set_up(
-    inner: &Arc<Inner>,
-    functions: &mut [PendingAddition; 2],
-    connection: &Connection,
-) -> Result<(), QueryError> {
+async fn set_up(inner: &Arc<Inner>, connection: &Connection) -> Result<(), QueryError> {
     let answer = migrate(&connection.client, &inner.server.label).await;
     answer.map_err(|error: DbError| {
         let is_lost = error.is_disconnect() || connection.client.is_closed();
@@ -138,7 +130,7 @@ async fn set_up(
     })?;
     let space = token_space(connection).await?;
     *lock(&inner.token_space) = Some(space.into());
-    add_functions(inner, functions, connection).await
+    Ok(())
 }
 
 /// Identifies the lock tables, whichever address leads to them. A standby has the same identity.
@@ -152,24 +144,6 @@ async fn token_space(connection: &Connection) -> Result<String, QueryError> {
         }
     }
     Ok(space)
-}
-
-/// Installs this release's lock functions, if an attempt is due. All lock requests wait during the
-/// installation.
-async fn add_functions(
-    inner: &Arc<Inner>,
-    functions: &mut [PendingAddition; 2],
-    connection: &Connection,
-) -> Result<(), QueryError> {
-    let (client, label) = (&connection.client, &inner.server.label);
-    let unavailable = |error: DbError| QueryError::Unavailable(error.to_string());
-    let [functions, owners] = functions;
-    let has_functions = functions.poll(client, label).await.map_err(unavailable)?;
-    inner.has_functions.store(has_functions, Ordering::Relaxed);
-    if has_functions {
-        owners.poll(client, label).await.map_err(unavailable)?;
-    }
-    Ok(())
 }
 
 /// Resumes the current session or starts a new one, and returns its id.

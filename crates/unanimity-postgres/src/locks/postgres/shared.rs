@@ -56,8 +56,6 @@ pub(super) struct Inner {
     pub(super) grant_awaited: Notify,
     /// Whether the next maintenance pass must sweep everything.
     pub(super) is_sweep_requested: AtomicBool,
-    /// Whether this release's lock functions are installed in the database.
-    pub(super) has_functions: AtomicBool,
     /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
     pub(super) has_orphaned: AtomicBool,
     /// Whether the latest failure was a missing privilege.
@@ -86,7 +84,6 @@ impl Inner {
             wait_began: Notify::new(),
             grant_awaited: Notify::new(),
             is_sweep_requested: AtomicBool::new(false),
-            has_functions: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
             was_denied: AtomicBool::new(false),
             token_space: Mutex::default(),

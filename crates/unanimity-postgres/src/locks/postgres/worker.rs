@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::MissedTickBehavior;
@@ -149,8 +148,7 @@ async fn send(
         return Ok(());
     }
     let sent = Instant::now();
-    let has_functions = inner.has_functions.load(Ordering::Relaxed);
-    let response = match call(connection, session, &batch.columns, has_functions).await {
+    let response = match call(connection, session, &batch.columns).await {
         Ok(response) => response,
         Err(error) => return Err((error, batch.into_commands(&mut inner.state()))),
     };
@@ -171,19 +169,14 @@ async fn send(
 
 /// Runs the commands. A single command uses a specialized function, which is cheaper for the
 /// server.
-async fn call(
-    connection: &Connection,
-    session: i64,
-    c: &Columns,
-    has_functions: bool,
-) -> Result<Response, QueryError> {
+async fn call(connection: &Connection, session: i64, c: &Columns) -> Result<Response, QueryError> {
     match (&c.releases[..], &c.cancels[..], &c.waits[..]) {
-        ([lock_id], [], []) if has_functions => {
+        ([lock_id], [], []) => {
             let (resource, holder) = (&c.release_resources[0], &c.release_holders[0]);
             let parameters: [&(dyn ToSql + Sync); 4] = [&session, lock_id, resource, holder];
             connection.query_prepared(RELEASE, &parameters).await.map(Response::Array)
         }
-        ([], [], [wait]) if has_functions && !c.are_resent[0] => {
+        ([], [], [wait]) if !c.are_resent[0] => {
             let parameters: [&(dyn ToSql + Sync); 10] = [
                 &session,
                 wait,

@@ -53,8 +53,7 @@ enum ClientResponse {
 struct StatusMessage {
     #[serde(flatten)]
     status: RaftStatus,
-    /// Keyed by member. Not sent by version 0.1.0.
-    #[serde(default)]
+    /// Keyed by member.
     refused: BTreeMap<String, String>,
 }
 

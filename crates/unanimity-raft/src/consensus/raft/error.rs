@@ -20,6 +20,9 @@ pub enum RaftError {
         /// What is wrong, and how to fix it.
         message: String,
     },
+    /// A node of another generation is running.
+    #[error("this node cannot start next to node {0}")]
+    OtherGeneration(String),
     /// An I/O error.
     #[error("{path}: {error}", path = .path.display())]
     Io {

@@ -17,8 +17,8 @@ use crate::base::system;
 use crate::db::private;
 use crate::db::segments::Tag;
 
-/// The format version of everything in the directory.
-const FORMAT: u32 = 1;
+/// The format version of everything in the directory. It rises with the generation.
+const FORMAT: u32 = 2;
 pub(super) const NAME: &str = "node.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,10 +26,10 @@ pub(super) struct Identity {
     format: u32,
     cluster: String,
     node: String,
-    /// Version 0.1.0 does not write this field, and ignores it.
+    /// Version 0.1.0 did not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     incarnation: Option<Incarnation>,
-    /// See `node::first_contacts`. Releases up to 0.4.0 ignore this field, and drop it.
+    /// See `node::first_contacts`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     first_contacts: BTreeMap<String, Incarnation>,
 }
@@ -65,6 +65,7 @@ impl Identity {
 
     /// Returns the incarnation for this start. `recorded` is the latest one in the node's own log.
     /// If the cluster may not have recorded the previous start, that start's incarnation is reused.
+    /// Raises the format, so that no older release opens the directory again.
     pub(super) fn start(
         &self,
         folder: &Path,
@@ -73,12 +74,13 @@ impl Identity {
         let found = self.read(folder)?.unwrap_or_else(|| self.clone());
         let next = match (found.incarnation, recorded) {
             (Some(last), Some(recorded)) if recorded.continues(last) => recorded.next(),
-            (Some(last), _) => return Ok(last.with_current_rules()),
+            (Some(last), _) if found.format == FORMAT => return Ok(last),
+            (Some(last), _) => Ok(last),
             (None, Some(recorded)) => recorded.next(),
             (None, None) => Incarnation::first(),
         };
         let written = next.and_then(|next| {
-            Self { incarnation: Some(next), ..found }.write(folder)?;
+            Self { format: FORMAT, incarnation: Some(next), ..found }.write(folder)?;
             Ok(next)
         });
         written.map_err(|error| RaftError::io(&folder.join(NAME), error))
@@ -109,6 +111,11 @@ impl Identity {
         self.read(folder).is_ok_and(|found| found.is_some())
     }
 
+    /// Whether a node of this generation has started with the directory.
+    pub(super) fn is_current_in(&self, folder: &Path) -> bool {
+        self.read(folder).is_ok_and(|found| found.is_some_and(|it| it.format == FORMAT))
+    }
+
     /// Reads the directory's identity. Returns `None` if it has none yet.
     fn read(&self, folder: &Path) -> Result<Option<Self>, RaftError> {
         let path = folder.join(NAME);
@@ -129,7 +136,7 @@ impl Identity {
         if format > FORMAT {
             return wrong(format!(
                 "format {format} is newer than this version of unanimity supports; install a newer \
-                 release"
+                 release. See docs/operate/upgrade.md"
             ));
         }
         match serde_json::from_str::<Self>(text).map_err(unreadable)? {

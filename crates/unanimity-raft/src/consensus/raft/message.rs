@@ -3,8 +3,8 @@
 //!
 //! Snapshot data follows the JSON as raw bytes, since JSON encoding would quadruple its size. For
 //! every other request, the trailing bytes are its [`Route`]; a snapshot carries the route in its
-//! data field instead. Version 0.1.0 neither writes nor reads routes. Invariant: no input can make
-//! decoding panic or allocate more than the input's length.
+//! data field instead. Invariant: no input can make decoding panic or allocate more than the
+//! input's length.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub(super) enum Request {
     Transfer(String),
     /// Asks the node to start an election.
     Elect,
-    /// Asks which voters respond to the node. Older releases reject it.
+    /// Asks which voters respond to the node.
     Survey,
     /// Asks up to which entry the node's archive is complete.
     ArchiveMark,
@@ -94,11 +94,7 @@ pub(super) enum Answer {
         /// The last recorded incarnation of the requesting node.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         recorded: Option<Incarnation>,
-        /// The latest rules that the node supports. Not sent by older releases.
-        #[serde(default)]
-        rules: u32,
-        /// Whether the node objects to an election. Not sent by older releases.
-        #[serde(default)]
+        /// Whether the node objects to an election.
         hears_leader: bool,
     },
     /// The response to a survey.
@@ -220,31 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_version_0_1_0_are_understood_and_understand() {
-        let vote = || Request::Vote(VoteRequest::new(Vote::new(3, 7), None));
-        let old = encode(&vote(), &[]);
-        let Ok((Request::Vote(_), route)) = Request::decode(&old) else { panic!("a vote") };
-        assert_eq!(route, Route::default());
-        let new = vote().encode(self::route());
-        // It reads the text, and takes what follows for the bytes of a snapshot alone.
-        let (read, _) = decode::<Request>(&new).unwrap();
-        assert!(matches!(read, Request::Vote(_)));
-        let old = encode(&serde_json::json!({"Hello": {"is_initialized": true}}), &[]);
-        let hello = Answer::Hello {
-            is_initialized: true,
-            incarnation: None,
-            recorded: None,
-            rules: 0,
-            hears_leader: false,
-        };
-        assert_eq!(format!("{:?}", Answer::decode(&old).unwrap()), format!("{hello:?}"));
-    }
-
-    #[test]
     fn invalid_bytes_are_refused() {
         let route = route();
         let whole = Request::Remove("a".to_owned()).encode(route);
-        // The text alone is a request of version 0.1.0.
+        // The text alone is a request without a route.
         let text = whole.len() - route.encode().len();
         for length in (0..whole.len()).filter(|length| *length != text) {
             assert!(Request::decode(&whole[..length]).is_err(), "{length}");

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 
 use super::client::{ClientError, RaftClient};
 use super::node::Inner;
@@ -20,7 +19,7 @@ use super::transport::{PeerAddress, TransportError};
 use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::cluster::{ClusterError, RemoteCluster};
-use crate::protocol::replica::{Answer, Command, MoveState, MoveStep, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, MoveState, MoveStep};
 
 /// The size of the parts in which a step is sent.
 const PART_BYTES: usize = 60 << 10;
@@ -173,20 +172,7 @@ fn add_part(
 }
 
 async fn propose(inner: &Inner, step: MoveStep) -> Result<PartResponse, ClusterError> {
-    if inner.rules() < Rules::MOVES {
-        // A node that has just started may not know the membership yet.
-        let (sender, read) = oneshot::channel();
-        inner.read(Box::new(move |it: Result<&Replica, _>| drop(sender.send(it.map(drop)))));
-        read.await.unwrap_or(Err(ClusterError::Closed))?;
-    }
-    let rules = inner.rules();
-    if rules < Rules::MOVES {
-        let reason = "the cluster can import a journal only after all of its nodes have been \
-                      upgraded and started at least once";
-        return Ok(PartResponse::Refused(reason.to_owned()));
-    }
-    // In a new cluster, the leader may not have written the upgrade yet.
-    let commands = vec![Command::Upgrade { rules }, Command::Move { step }];
+    let commands = vec![Command::Move { step }];
     Ok(match answer_of(|reply| inner.propose(commands, reply)).await?.pop() {
         Some(Answer::Moved(state)) => PartResponse::Taken(state),
         other => PartResponse::Refused(format!(

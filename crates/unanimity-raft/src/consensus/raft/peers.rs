@@ -106,8 +106,8 @@ impl Peers {
         self.answer_of(to, self.transport.probe(to, request.encode(route), timeout).await)
     }
 
-    /// Calls a node without noting a failure, which the status would show: an older release may
-    /// reject the request, and no later call may correct the note.
+    /// Calls a node without noting a failure, which the status would show: no later call may
+    /// correct the note.
     pub(super) async fn try_call(
         &self,
         to: &PeerAddress,

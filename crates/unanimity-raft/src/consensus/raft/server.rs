@@ -23,7 +23,6 @@ use super::transport::Handler;
 use super::types::number;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::protocol::replica::Rules;
 
 /// The maximum number of concurrent requests from operators.
 const CLIENT_WORK_MAX: usize = 64;
@@ -77,7 +76,7 @@ impl Handler for Server {
     }
 }
 
-/// The reason with which every release rejects the requests of a removed node.
+/// The reason with which a node rejects the requests of a removed node.
 pub(super) fn removed_message(id: &str) -> String {
     format!("node {id} was removed from this cluster")
 }
@@ -91,9 +90,8 @@ async fn hello(inner: &Inner, from: &str, route: Route) -> Answer {
     // A stopped node is treated as initialized.
     let is_initialized = inner.raft.is_initialized().await.unwrap_or(true);
     let recorded = inner.expected(from);
-    let rules = Rules::LATEST.number();
     let (incarnation, hears_leader) = (inner.incarnation, inner.hears_leader());
-    Answer::Hello { is_initialized, incarnation, recorded, rules, hears_leader }
+    Answer::Hello { is_initialized, incarnation, recorded, hears_leader }
 }
 
 async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) -> Answer {

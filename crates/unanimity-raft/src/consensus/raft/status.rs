@@ -46,10 +46,10 @@ pub struct RaftStatus {
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
     /// Why the node cannot reach a majority or has stopped, if that is the case.
     pub trouble: Option<String>,
-    /// The address on which the node listens. Not sent by older releases.
+    /// The address on which the node listens.
     #[serde(default)]
     pub listens: Option<String>,
-    /// The node's process, if a service in it cannot use its journal. Not sent by older releases.
+    /// The node's process, if a service in it cannot use its journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_journal: Option<String>,
     /// The number of frames that the transport dropped.

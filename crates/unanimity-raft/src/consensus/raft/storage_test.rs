@@ -231,9 +231,9 @@ async fn data_of_another_node_cluster_format_or_process_is_refused() {
     assert!(
         refused("other", "a").contains("to cluster cluster, but this node is in cluster other")
     );
-    let newer = r#"{"format":2,"what":"nobody knows"}"#;
+    let newer = r#"{"format":3,"what":"nobody knows"}"#;
     std::fs::write(folder.path().join("node.json"), newer).unwrap();
-    assert!(refused("cluster", "a").contains("format 2 is newer"));
+    assert!(refused("cluster", "a").contains("format 3 is newer"));
     std::fs::write(folder.path().join("node.json"), "{").unwrap();
     assert!(refused("cluster", "a").contains("could not parse the file"));
 }

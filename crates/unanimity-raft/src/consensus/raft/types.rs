@@ -65,27 +65,18 @@ pub(super) struct Member {
     pub(super) id: String,
     pub(super) host: String,
     pub(super) port: u16,
-    /// The last recorded incarnation. Version 0.1.0 drops this field.
+    /// The last recorded incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) incarnation: Option<Incarnation>,
-    /// The cluster's random number, stored on its founding members. Version 0.1.0 drops this field.
+    /// The cluster's random number, stored on its founding members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) birth: Option<u64>,
-    /// The latest rules that all founding nodes supported. They apply until the member has an
-    /// incarnation. Older releases drop this field.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub(super) rules: u32,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 impl From<&PeerAddress> for Member {
     fn from(peer: &PeerAddress) -> Self {
         let (id, host) = (peer.id.clone(), peer.host.clone());
-        Self { id, host, port: peer.port, incarnation: None, birth: None, rules: 0 }
+        Self { id, host, port: peer.port, incarnation: None, birth: None }
     }
 }
 

@@ -36,7 +36,7 @@ use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Answer as Word, Command, Replica, Rules};
+use crate::protocol::replica::{Answer as Word, Command, Replica};
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 fn now() -> Timestamp {
@@ -100,14 +100,6 @@ impl ReplicatedLog for Mortal {
 
     fn birth(&self) -> Option<u64> {
         self.node.birth()
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.node.is_upgraded()
-    }
-
-    fn rules(&self) -> Rules {
-        self.node.rules()
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {

@@ -17,9 +17,8 @@ use crate::base::reply::Reply;
 use crate::cluster::{self, ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, ID_CHARACTERS_MAX};
 use crate::model::outcome::Decision;
-use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::protocol::replica::{Answer, Command, IDENTITY, Replica, Rules, StandingDecision};
+use crate::protocol::replica::{Answer, Command, IDENTITY, Replica, StandingDecision};
 
 /// How long a journal waits for a node that is catching up, how often it asks, and logs that.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1_800);
@@ -45,16 +44,7 @@ pub(super) fn of(log: &dyn ReplicatedLog) -> Result<Option<ClusterId>, ClusterEr
     let (name, birth) = (log.cluster(), log.birth().filter(|_| !is_used));
     let own = birth.map_or_else(|| name.clone(), |birth| with_random_suffix(name, birth));
     let evidence = Value::from(own.as_str());
-    let mut commands = vec![Command::Decide { id, decision: Decision::Commit, evidence }];
-    if birth.is_some() {
-        // Version 0.1.0 identifies clusters by name only. It cannot decode this command, which
-        // keeps its nodes out of the cluster.
-        commands.push(Command::ForgetThese { ids: Vec::new(), before: Timestamp::default() });
-    }
-    if log.rules() >= Rules::EVENTS {
-        // The leader would propose this shortly anyway, but the first request may need it.
-        commands.push(Command::Upgrade { rules: log.rules() });
-    }
+    let commands = vec![Command::Decide { id, decision: Decision::Commit, evidence }];
     let answers = wait_for(|reply| log.propose(commands, Reply::new(reply)))?;
     match answers.first() {
         Some(Answer::Standing(decision)) => Ok(Some(identity_in(decision).unwrap_or(own))),

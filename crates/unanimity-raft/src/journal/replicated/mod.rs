@@ -48,7 +48,7 @@ use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Command, Coordination, Replica, Rules};
+use crate::protocol::replica::{Command, Coordination, Replica};
 
 /// The schema version of this journal's state.
 const SCHEMA: u32 = 1;
@@ -259,7 +259,7 @@ impl ReplicatedJournal {
         let known = Arc::clone(&self.stores);
         lock(&known).extend(stores.iter().cloned());
         // Without a session, another process could immediately adopt the same coordinations.
-        let adopt = Command::Adopt { stores, at: self.keeps_sleepers().then_some(due_by) };
+        let adopt = Command::Adopt { stores, at: Some(due_by) };
         let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
         // A caller that wakes a run appends the ownership change first, so wait for pending
         // appends.
@@ -300,11 +300,10 @@ impl Journal for ReplicatedJournal {
             });
             entries
         };
-        if own.is_none() || self.inner.log.rules() < Rules::LOCK_BLOCKS || self.inner.is_shut() {
+        if own.is_none() || self.inner.is_shut() {
             return reply.send(Ok(read()));
         }
         let commands = vec![
-            Command::Upgrade { rules: Rules::LOCK_BLOCKS },
             Command::KeepAlive { lease: SESSION },
             Command::Service {
                 journal: self.service_key.get_or_init(new_key).clone(),
@@ -312,10 +311,6 @@ impl Journal for ReplicatedJournal {
             },
         ];
         self.inner.request(commands, reply, move |_| Ok(read()));
-    }
-
-    fn accepts_packed_floats(&self) -> bool {
-        self.inner.log.rules() >= Rules::PACKED_FLOATS
     }
 
     fn request_bytes_max(&self) -> usize {
@@ -357,7 +352,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn keeps_sleepers(&self) -> bool {
-        self.inner.follows(Rules::SLEEP)
+        true
     }
 
     fn begin_read(&self, reply: JournalReply<Box<dyn WatchedRead>>) {
@@ -389,13 +384,6 @@ impl Journal for ReplicatedJournal {
 
     fn runs(&self) -> Option<&dyn Runs> {
         Some(self)
-    }
-
-    fn lacks_streams(&self) -> Option<&'static str> {
-        (!self.inner.follows(Rules::EVENTS)).then_some(
-            "the cluster can store events only after all of its nodes have been upgraded and \
-             started once",
-        )
     }
 
     fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<super::OwnerState>>) {
@@ -451,7 +439,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn set_retention_note(&self, key: String, text: String, reply: JournalReply<()>) {
-        if self.inner.log.rules() < Rules::RETENTION || self.inner.is_shut() {
+        if self.inner.is_shut() {
             return reply.send(Ok(()));
         }
         self.inner.request(vec![Command::Note { key, text }], reply, |_| Ok(()));
@@ -467,10 +455,6 @@ impl Journal for ReplicatedJournal {
         let unavailable = |reason: &str| Err(JournalError::unavailable("the cluster", reason));
         match removable {
             Removable::All => self.remove_oldest(now() - age, at_most, reply),
-            Removable::WithIds(_) if !self.removes_by_id() => reply.send(unavailable(
-                "individual coordinations can be removed only after all nodes have been \
-                 upgraded from version 0.1.0",
-            )),
             Removable::WithIds(ids) => {
                 let count = usize::try_from(at_most).unwrap_or(usize::MAX).min(ids.len());
                 self.remove_by_id(ids[..count].to_vec(), now() - age, reply);
@@ -484,10 +468,6 @@ impl Journal for ReplicatedJournal {
                  in the stores must be removed too",
             )),
         }
-    }
-
-    fn removes_by_id(&self) -> bool {
-        self.inner.log.is_upgraded()
     }
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {

@@ -20,7 +20,7 @@ use crate::journal::{
     Answer, Append, Durability, JournalError, JournalReply, Meter, count_fitting,
 };
 use crate::model::record::Record;
-use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica, Rules};
+use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica};
 
 /// The maximum number of records per proposal.
 const BATCH_MAX: usize = 1_000;
@@ -71,13 +71,6 @@ impl Inner {
         let thread = thread::Builder::new().name("unanimity-journal".to_owned());
         let spawned = thread.spawn(move || inner.run());
         spawned.map_err(|error| JournalError::no_thread(&self.log.location(), &error))
-    }
-
-    /// Whether the cluster has adopted these rules, according to this node's state.
-    pub(super) fn follows(&self, rules: Rules) -> bool {
-        let mut known = Rules::default();
-        self.log.read_local(&mut |replica| known = replica.rules());
-        known >= rules
     }
 
     /// Converts a cluster error to a journal error.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{ReplicatedJournal, SCHEMA, fold_records};
-use crate::journal::runs::{self, Census, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::runs::{self, Census, RunFilter, RunQuery, Runs};
 use crate::journal::{
     JournalError, JournalReply, JournalStatus, OpenCoordination, StoredCoordination, fold,
 };
@@ -15,31 +15,9 @@ use crate::model::time::Timestamp;
 use crate::model::workflow::census::CensusQuery;
 use crate::model::workflow::run::{RunLog, RunState};
 use crate::model::workflow::sleep::WOKEN;
-use crate::protocol::replica::{Command, Coordination, Replica, Rules, RunKey};
+use crate::protocol::replica::{Coordination, Replica, RunKey};
 
 impl Runs for ReplicatedJournal {
-    fn is_enabled(&self) -> bool {
-        self.inner.follows(Rules::RUNS)
-    }
-
-    fn enable(&self, reply: JournalReply<RunSupport>) {
-        if self.is_enabled() {
-            return reply.send(Ok(RunSupport::Enabled));
-        }
-        // A node that has just started knows the members only after a read.
-        let inner = Arc::clone(&self.inner);
-        let upgrade = reply.after(move |(), reply| {
-            let rules = inner.log.rules();
-            if rules < Rules::RUNS {
-                let older = RunSupport::OlderProcess("a node of the cluster".to_owned());
-                return reply.send(Ok(older));
-            }
-            // In a new cluster, the leader may not have written the upgrade yet.
-            inner.request(vec![Command::Upgrade { rules }], reply, |_| Ok(RunSupport::Enabled));
-        });
-        self.query(upgrade, |_| ());
-    }
-
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
         let path = self.inner.log.location();
         let reply = reply.from_answer(move |found: Result<Option<Result<RunLog, String>>, _>| {

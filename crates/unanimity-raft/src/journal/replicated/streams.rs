@@ -15,7 +15,7 @@ use crate::journal::streams::{Projection, Streams};
 use crate::journal::{JournalError, JournalReply};
 use crate::model::ids::{InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
-use crate::protocol::replica::{Answer, Command, EventsChange, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, EventsChange, Replica};
 
 /// Erases the data of events.
 pub(super) fn remove_data(inner: &Arc<Inner>, positions: Vec<u64>, reply: JournalReply<u64>) {
@@ -34,10 +34,6 @@ fn change<T: Send + 'static>(
 ) {
     let inner = Arc::clone(inner);
     Arc::clone(&inner).after_appends(reply.after(move |(), reply| {
-        if !inner.follows(Rules::EVENTS) {
-            let reason = "events cannot be stored until all of its nodes have been upgraded";
-            return reply.send(Err(JournalError::unavailable(&inner.log.location(), reason)));
-        }
         // A process without a session cannot own a projection.
         let commands = vec![Command::KeepAlive { lease: SESSION }, Command::Events { change }];
         inner.request(commands, reply, move |mut answers| {
@@ -129,7 +125,7 @@ impl Streams for ReplicatedJournal {
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
         let (mut is_taken_here, own) = (false, self.inner.log.instance());
         self.inner.log.read_local(&mut |replica| {
-            is_taken_here = replica.rules() < Rules::EVENTS || is_taken(replica, &store, own);
+            is_taken_here = is_taken(replica, &store, own);
         });
         if is_taken_here && !self.inner.is_shut() {
             return reply.send(Ok(None));

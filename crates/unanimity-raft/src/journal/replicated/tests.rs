@@ -222,7 +222,7 @@ fn what_a_dead_process_left_is_told_and_adopted_also_when_the_answer_is_lost() {
 }
 
 #[test]
-fn a_coordination_is_removed_by_its_id_when_no_member_is_old() {
+fn a_coordination_is_removed_by_its_id() {
     let cluster = MemoryCluster::new();
     let client = Client::of(&cluster, "one");
     for (token, name) in [(1, "x"), (3, "y")] {
@@ -234,12 +234,6 @@ fn a_coordination_is_removed_by_its_id_when_no_member_is_old() {
         let these = Removable::WithIds(vec![id(name)].into());
         wait(|reply| client.journal.retain_some(Duration::ZERO, these, u64::MAX, reply))
     };
-    cluster.set_old_member(true);
-    assert!(!client.journal.removes_by_id());
-    let refused = remove("y").unwrap_err().to_string();
-    assert!(refused.contains("upgraded from version 0.1.0"), "{refused}");
-    cluster.set_old_member(false);
-    assert!(client.journal.removes_by_id());
     assert_eq!((remove("y"), remove("y")), (Ok(1), Ok(0)));
     let ids = ["x", "y"].map(id).to_vec();
     let unknown = wait(|reply| client.journal.find_unknown(ids.clone(), reply)).unwrap();

@@ -38,7 +38,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::model::lock::LockMode;
 use crate::protocol::lock_client::Standing;
-use crate::protocol::replica::{Answer, Command, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, Replica};
 
 /// How long closing waits for the cluster. After that, the releases continue in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -220,18 +220,16 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
-        if self.shared.log.rules() >= Rules::RETIREMENT {
-            self.shared.step(|state| state.client.forget(lock_id, requester));
-            self.shared.enqueue([Command::RetireLock { lock_id: lock_id.clone() }]);
-        }
+        self.shared.step(|state| state.client.forget(lock_id, requester));
+        self.shared.enqueue([Command::RetireLock { lock_id: lock_id.clone() }]);
     }
 
     fn orphans_on_request(&self) -> bool {
-        self.shared.log.rules() >= Rules::RETIREMENT
+        true
     }
 
     fn keeps_orphaned(&self) -> bool {
-        self.shared.log.keeps_orphaned_locks()
+        true
     }
 
     fn has_superseded(&self, lock_id: &LockId) -> bool {

@@ -32,7 +32,7 @@ use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
 use crate::protocol::lock_client::{self, Claim, EndReason, Stage, Timeouts, Validity, Verdict};
-use crate::protocol::replica::{Answer, Command, Rules};
+use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
     "this process was unreachable for too long, and its session expired";
@@ -158,7 +158,7 @@ impl Shared {
             lease: requests.iter().filter_map(|request| request.lease).min(),
             working_since: requests.iter().filter_map(|request| request.working_since).min(),
             is_protected: requests.iter().any(|request| request.is_protected),
-            journal: first.journal.clone().filter(|_| self.log.keeps_orphaned_locks()),
+            journal: first.journal.clone(),
             ..first.clone()
         };
         let begun = self.step(|state| state.client.begin(self.now(), request.clone(), reply));
@@ -189,16 +189,6 @@ impl Shared {
         id
     }
 
-    /// The leader would propose this shortly anyway, but a request's owner needs it now.
-    fn upgrade_for(&self, request: &Command) -> Option<Command> {
-        let (rules, mut applied) = (self.log.rules(), Rules::LATEST);
-        if matches!(request, Command::Acquire { owner: Some(_), .. }) && rules >= Rules::LOCK_OWNERS
-        {
-            self.log.read_local(&mut |replica| applied = replica.rules());
-        }
-        (applied < Rules::LOCK_OWNERS).then_some(Command::Upgrade { rules })
-    }
-
     /// Proposes a request once. If its response is lost, it is cancelled.
     fn propose_request(&self, id: WaitId) {
         let mut state = self.state();
@@ -212,14 +202,11 @@ impl Shared {
         state.client.sent(id);
         drop(state);
         let itself = self.itself.clone();
-        self.propose(
-            self.upgrade_for(&command).into_iter().chain([command]).collect(),
-            move |answers, sent| {
-                if let Some(shared) = itself.upgrade() {
-                    shared.answered(id, answers, sent);
-                }
-            },
-        );
+        self.propose(vec![command], move |answers, sent| {
+            if let Some(shared) = itself.upgrade() {
+                shared.answered(id, answers, sent);
+            }
+        });
     }
 
     fn answered(&self, id: WaitId, answers: Result<Vec<Answer>, ClusterError>, sent: Timestamp) {

@@ -27,7 +27,8 @@ pub struct Roster {
     pub alive: BTreeSet<InstanceId>,
     /// The live instances that execute workflows.
     pub workers: BTreeMap<InstanceId, Declaration>,
-    /// Whether a live instance may execute workflows without saying so, as older releases do.
+    /// Whether a live instance may execute workflows without saying so, as this one does if it
+    /// cannot manage runs.
     pub has_unlisted: bool,
     /// The workflows that an instance has had, or that one has found runs of.
     pub known: BTreeSet<Text>,
@@ -55,8 +56,7 @@ impl Roster {
         let signatures = signatures.filter(|it| it.keyed_queue.is_some());
         let signatures = signatures.map(|it| (it.name.clone(), it.clone())).collect();
         workers.retain(|instance, _| alive.contains(instance));
-        let has_unlisted = alive.iter().any(InstanceId::is_before_rosters);
-        Self { alive, workers, has_unlisted, known, signatures }
+        Self { alive, workers, has_unlisted: false, known, signatures }
     }
 
     /// Whether any process may execute workflows.

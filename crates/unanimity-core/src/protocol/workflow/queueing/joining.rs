@@ -43,8 +43,6 @@ enum Request {
 /// What a machine knows about its run's attempt to join the open run of its key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Joining {
-    /// See [`crate::protocol::workflow::RunMachine::allow_loans`].
-    pub(crate) may_lend: bool,
     /// The run in the notice that is being handled.
     target: Option<CoordinationId>,
     outstanding: Option<Request>,
@@ -216,7 +214,7 @@ impl Workflow {
         let forward = |to: &CoordinationId| {
             let mut message = Arc::clone(history.undelivered().next()?);
             let is_own = history.imported.iter().any(|it| Arc::ptr_eq(it, &message));
-            if is_own && joining.may_lend {
+            if is_own {
                 Arc::make_mut(&mut message).lender = Some(self.assignment.request.id.clone());
             }
             Some(Request::Forward(to.clone(), message))

@@ -1,11 +1,8 @@
-//! Stores values in the forms that earlier releases cannot read: packed floats, and references to
-//! the run's arguments.
+//! Stores values in compact forms: packed floats, and references to the run's arguments.
 //!
-//! Invariants: a run begins to use them only while every live process can read them, and first
-//! raises the version of its history, so that an earlier release parks it. Only records have
+//! Invariants: a run raises the version of its history before it uses them. Only records have
 //! references: whoever reads a history gets their values.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::super::Workflow;
@@ -45,13 +42,7 @@ impl Workflow {
     /// Whether the request has packed floats, or arguments that are to be stored only once.
     pub(crate) fn has_compact_arguments(&self) -> bool {
         let request = &self.assignment.request;
-        self.writes.may_compact && request.large_arguments().is_some()
-            || request.arguments().is_some_and(Value::has_packed)
-    }
-
-    /// Packs the floats in a value, if that is allowed. Returns whether it has changed.
-    pub(crate) fn pack(&self, value: &mut Value) -> bool {
-        self.writes.may_compact && value.pack_for_run()
+        request.large_arguments().is_some() || request.arguments().is_some_and(Value::has_packed)
     }
 
     /// Returns the stored form of a value, and notes the definitions that it needs.
@@ -59,19 +50,17 @@ impl Workflow {
         if !is_large(value) {
             return Stored::Inline(value.clone());
         }
-        if self.writes.may_compact
-            && !self.writes.index.has_arguments()
+        if !self.writes.index.has_arguments()
             && let Some(arguments) = self.assignment.request.large_arguments()
         {
             self.writes.index.add_arguments(arguments);
             self.raise_version();
         }
         let mut entries = Vec::new();
-        let value = if self.writes.may_compact { Cow::Borrowed(value) } else { value.unpacked() };
-        let stored = self.writes.index.store(&value, &self.history.values, &mut entries);
+        let stored = self.writes.index.store(value, &self.history.values, &mut entries);
         for mut entry in entries {
             if let Entry::Value(Definition::Collection { rest, .. }) = &mut entry
-                && (self.pack(rest) || rest.has_packed())
+                && (rest.pack_for_run() || rest.has_packed())
             {
                 self.raise_version();
             }

@@ -1,14 +1,14 @@
 //! The rows of `coordination_operations`, which only users read.
 //!
-//! Up to version 6 it is a table. From version 7 it is a view of a column of the coordination's
-//! row, so that a coordination changes only one B-tree that is ordered by id. Invariant: both forms
-//! return the same rows.
+//! It is a table, until an operator makes it a view of a column of the coordination's row, so that
+//! a coordination changes only one B-tree that is ordered by id. Invariant: both forms return the
+//! same rows.
 
 use rusqlite::{Connection, TransactionBehavior, params};
 use serde::Serialize;
 
 use super::run_table;
-use crate::db::sqlite::migration::{OPERATIONS_VIEW_STEP, SCHEMA_WITH_OPERATIONS_VIEW};
+use crate::db::sqlite::migration::OPERATIONS_VIEW_STEP;
 use crate::journal::StoredCoordination;
 use crate::journal::progress::Progress;
 use crate::journal::sqlite::error::Result;
@@ -59,7 +59,7 @@ fn columns_of(stored: &StoredCoordination) -> impl Iterator<Item = Columns<'_>> 
 
 /// Whether `coordination_operations` is a view.
 pub(crate) fn is_view(connection: &Connection) -> Result<bool> {
-    Ok(run_table::version(connection)? >= SCHEMA_WITH_OPERATIONS_VIEW)
+    run_table::has_in_schema(connection, "view", "coordination_operations")
 }
 
 /// Encodes the column `operation_rows`, from which the view reads.
@@ -106,14 +106,11 @@ pub(crate) fn remove(connection: &Connection, ids: &str) -> Result<()> {
 
 /// Replaces the table with the view. Returns false if that was already done.
 pub(crate) fn convert(connection: &mut Connection) -> Result<bool> {
-    // Each version includes the earlier ones.
-    run_table::create(connection)?;
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     if is_view(&transaction)? {
         return Ok(false);
     }
     transaction.execute_batch(OPERATIONS_VIEW_STEP)?;
-    transaction.pragma_update(None, "user_version", SCHEMA_WITH_OPERATIONS_VIEW)?;
     transaction.commit()?;
     Ok(true)
 }

@@ -29,7 +29,13 @@ pub(crate) fn version(connection: &Connection) -> Result<u32> {
 
 /// Whether the file has the tables.
 pub(crate) fn exist(connection: &Connection) -> Result<bool> {
-    Ok(version(connection)? >= SCHEMA_WITH_RUNS)
+    has_in_schema(connection, "table", "workflow_runs")
+}
+
+/// Whether the file has a table or a view with this name.
+pub(crate) fn has_in_schema(connection: &Connection, kind: &str, name: &str) -> Result<bool> {
+    let sql = "SELECT 1 FROM sqlite_master WHERE name = ?2 AND type = ?1";
+    Ok(connection.prepare_cached(sql)?.exists([kind, name])?)
 }
 
 /// Creates the tables if they are missing, and indexes the runs of earlier releases.
@@ -44,7 +50,9 @@ pub(crate) fn create_in(transaction: &Transaction<'_>) -> Result<()> {
     if !exist(transaction)? {
         transaction.execute_batch(RUNS_STEP)?;
         crate::journal::sqlite::older::runs::index(transaction)?;
-        transaction.pragma_update(None, "user_version", SCHEMA_WITH_RUNS)?;
+        // A command that only reads may get here with a journal that it does not migrate.
+        let version = version(transaction)?.max(SCHEMA_WITH_RUNS);
+        transaction.pragma_update(None, "user_version", version)?;
     }
     Ok(())
 }

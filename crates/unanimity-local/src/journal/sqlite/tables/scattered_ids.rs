@@ -2,31 +2,26 @@
 //!
 //! Such an id changes a separate page in each B-tree that is ordered by id. An operator can
 //! upgrade the journal to a schema with one such tree, whose pages large batches share. That is
-//! never automatic, because it makes some queries of users slower. Invariant: the schema is
-//! upgraded only while no process of an older release has the journal open.
+//! never automatic, because it makes some queries of users slower.
 
 use std::ffi::OsStr;
 
 use super::operation_table;
 use super::table_writer::Tables;
-use crate::db::instance::Instances;
 use crate::db::sqlite::{self as database, Location};
-use crate::journal::JournalError;
 use crate::journal::sqlite::writer::Writer;
-use crate::journal::sqlite::{JournalOptions, ResolvedLocation};
-use crate::model::ids::InstanceId;
+use crate::journal::sqlite::{JournalOptions, ResolvedLocation, SqliteJournal};
+use crate::journal::{Journal as _, JournalError};
 
 /// Replaces the table of operations with a view. Services may be running. Blocks.
 pub fn make_operations_view(location: &OsStr) -> Result<(), JournalError> {
     let ResolvedLocation { location, path, .. } = ResolvedLocation::of(location)?;
-    let failed = |reason: String| JournalError::Open { path: path.clone(), reason };
-    let Location::File(file) = &location else { return Err(failed("it is not a file".into())) };
-    let instances = Instances::observe(file).map_err(|error| failed(error.to_string()))?;
-    instances.others_alive().map_err(|error| failed(error.to_string()))?;
-    if instances.alive().iter().any(InstanceId::is_before_rosters) {
-        return Err(failed("an older release is using it; upgrade all services first".into()));
-    }
+    let Location::File(file) = &location else {
+        return Err(JournalError::open(&path, "it is not a file"));
+    };
     let options = JournalOptions::default();
+    // An older release would take the view for a table, so migrate first.
+    SqliteJournal::open(file, options.clone())?.close();
     let connection = database::open_writer(&location, &options.open_options())?;
     let mut tables = Tables::new(connection, &location, &options);
     let converted = operation_table::convert(&mut tables.connection);

@@ -158,8 +158,9 @@ impl TableBatch {
                 kept.zip(runs::key_of(&it.record))
                     .is_none_or(|(kept, key)| runs::is_kept(kept, key))
             });
-            let logged = cached.records.iter().filter(|_| view.leaves_out_results);
-            let result_positions = logged
+            let result_positions = cached
+                .records
+                .iter()
                 .take_while(|open| open.position <= watermark)
                 .filter_map(|open| Some((results::step_of(&open.record)?, open.position)));
             Some(ProjectedCoordination {

@@ -125,7 +125,7 @@ fn a_journal_of_version_4_is_given_the_indexes_and_tells_the_same() {
     drop(connection);
     let path = folder.path().join("journal.db");
     let client = Client::open(path.to_str().unwrap());
-    assert_eq!(wait(|reply| client.journal.status(reply)).unwrap().schema, 5);
+    assert_eq!(wait(|reply| client.journal.status(reply)).unwrap().schema, 8);
     assert_eq!(client.history(everything()).len(), 41);
     assert_eq!(client.history(HistoryFilter { open: true, ..everything() }), ["open"]);
     client.journal.close();

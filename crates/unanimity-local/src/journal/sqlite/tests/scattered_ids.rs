@@ -1,9 +1,8 @@
-//! Tests the upgrade to schema version 7, and that the view of operations equals the table.
+//! Tests the change to a view of operations, and that the view equals the table.
 
 use rusqlite::types::Value as SqlValue;
 
 use super::*;
-use crate::db::lock_file::LockFile;
 use crate::journal::sqlite::make_operations_view;
 use crate::journal::sqlite::tables::operation_table;
 
@@ -18,9 +17,9 @@ fn overloaded() -> JournalOptions {
     }
 }
 
-fn schema(client: &Client) -> u32 {
+fn has_view(client: &Client, path: &str) -> bool {
     complete_tables(client);
-    wait(|reply| client.journal.status(reply)).unwrap().schema
+    operation_table::is_view(&Connection::open(path).unwrap()).unwrap()
 }
 
 fn write(client: &Client, numbers: impl IntoIterator<Item = i64>) {
@@ -50,23 +49,11 @@ fn only_an_operator_upgrades_the_schema() {
     let (_folder, path) = folder();
     let client = Client::with(&path, overloaded());
     write(&client, (30..60).rev());
-    assert_eq!(schema(&client), 5);
+    assert!(!has_view(&client, &path));
     make_operations_view(path.as_ref()).unwrap();
     write(&client, (0..30).rev());
-    assert_eq!(schema(&client), 7);
+    assert!(has_view(&client, &path));
     assert_eq!(operations(&path).1.len(), 120);
-}
-
-#[test]
-fn the_schema_is_not_upgraded_while_an_older_release_has_the_journal_open() {
-    let (_folder, path) = folder();
-    let client = Client::with(&path, overloaded());
-    let older = PathBuf::from(format!("{path}{}", instance::FOLDER)).join("0".repeat(32));
-    let older = LockFile::open_with(&older, std::fs::File::options().write(true).create(true));
-    let older = older.unwrap();
-    older.try_lock().unwrap();
-    assert!(make_operations_view(path.as_ref()).unwrap_err().to_string().contains("older release"));
-    assert_eq!(schema(&client), 5);
 }
 
 #[test]

@@ -21,8 +21,8 @@ use crate::db::identity::beside;
 use crate::db::instance::Instances;
 use crate::db::postgres::copy::TableRows;
 use crate::db::segments::{Batch, LogError, SegmentLog};
+use crate::db::sqlite::Location;
 use crate::db::sqlite::wal::WriteAheadLog;
-use crate::db::sqlite::{self as database, Location};
 use crate::journal::StoredCoordination;
 use crate::journal::moving::{Changes, Copied, FinalRows, MovedCoordination};
 use crate::journal::runs::RunQuery;
@@ -91,7 +91,7 @@ impl Departure {
             return Err(JournalError::Open { path, reason });
         };
         let (file, options) = (file.clone(), JournalOptions::default());
-        let connection = database::open_writer(&location, &options.open_options())?;
+        let connection = crate::journal::sqlite::open_tables(&location, &path, &options)?;
         let cluster = log::cluster(&connection).and_then(|cluster| {
             if log::BACKUP.get(&connection)?.is_some() {
                 return Err(StorageError::IsBackup);

@@ -1,5 +1,4 @@
--- The journal, version 6: workflow runs. This step is applied when a service first uses workflows,
--- and only while no process of an older release has the journal open.
+-- Workflow runs, since version 6. This step is applied when a service first uses workflows.
 
 -- The history and the inbox of each run. `body` is the record as JSON.
 CREATE TABLE workflow_records (

@@ -1,7 +1,6 @@
--- The journal, version 7: `coordination_operations` becomes a view with the same columns. As a table
+-- Since version 7: `coordination_operations` becomes a view with the same columns. As a table
 -- it has three B-trees ordered by id, so that a random id changes a different page in each. This step
--- is applied by an operator's command, and only while no process of an older release has the
--- journal open. It rewrites no row.
+-- is applied by an operator's command. It rewrites no row.
 
 -- Without this setting, the views of users would follow the table to its new name.
 PRAGMA legacy_alter_table = ON;

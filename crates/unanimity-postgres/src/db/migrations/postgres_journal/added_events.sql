@@ -1,6 +1,5 @@
 -- Added to version 1 of the journal, which works without it too: streams of events, and how far
--- each store's projection of them is. Nothing that is there is changed, so nobody is kept waiting,
--- and processes of version 0.1.0 go on.
+-- each store's projection of them is. Nothing that is there is changed, so nobody is kept waiting.
 --
 -- Requests append their events one after the other, under the lock of coordination_event_counter,
 -- which is held until the commit. So positions become visible in their order, and who has read the

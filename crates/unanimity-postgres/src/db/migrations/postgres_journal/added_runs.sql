@@ -1,5 +1,5 @@
--- Workflow runs. The tables are used once the schema version is 2. A service sets that version when
--- it first uses workflows, and only while no process of an older release has the journal open.
+-- Workflow runs. The tables are in use once journal_meta has the key 'runs', which a service sets
+-- when it first uses workflows.
 
 -- The history and the inbox of each run. `body` is the record as JSON.
 CREATE TABLE workflow_records (

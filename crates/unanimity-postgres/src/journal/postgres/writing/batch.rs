@@ -39,33 +39,18 @@ const REVOKING_TICKETS: &str =
     "SELECT pg_advisory_xact_lock('coordination_transactions'::regclass::oid::int, -1)";
 
 /// The statements that write a batch.
-#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct Statements {
-    /// Whether there is a column for binary data outside the JSON.
-    pub(crate) has_bytes: bool,
     /// Whether the session has a `lock_timeout`.
     pub(crate) limits_lock_waits: bool,
-    /// Whether the rows of open sagas may omit their large results.
-    pub(crate) leaves_out_results: bool,
     has_events: bool,
     prepared: Prepared,
 }
 
 /// Prepares the most general statement, which fails if the tables cannot be used.
-pub(crate) async fn prepare(
-    connection: &Connection,
-    has_bytes: bool,
-    has_events: bool,
-) -> Result<Statements> {
+pub(crate) async fn prepare(connection: &Connection, has_events: bool) -> Result<Statements> {
     let (prepared, batch) = (Prepared::default(), Batch::default());
     prepared.get(connection, &batch.compose()).await?;
-    Ok(Statements {
-        has_bytes,
-        limits_lock_waits: false,
-        leaves_out_results: false,
-        has_events,
-        prepared,
-    })
+    Ok(Statements { limits_lock_waits: false, has_events, prepared })
 }
 
 /// What the server reports about a batch.
@@ -89,13 +74,11 @@ pub(crate) async fn write(
     is_in_transaction: bool,
 ) -> Result<Written> {
     let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
-    let detaches_bytes = statements.has_bytes;
     // Behind a pooler, only a function keeps its plans.
     let is_small = changes.len() <= SMALL_BATCH_MAX
         && !connection.is_pooled()
         && changes.iter().all(|change| change.stored.run.is_none());
-    let mut batch =
-        Batch { detaches_bytes, has_runs, has_only_runs, is_small, decisions, ..Batch::default() };
+    let mut batch = Batch { has_runs, has_only_runs, is_small, decisions, ..Batch::default() };
     for RowChange { stored, .. } in changes.iter().filter(|it| it.before.is_none()) {
         for tombstone in tombstones_against(&stored.request, stored.created_at) {
             batch.not_erased.extend([stored.request.id.to_string(), tombstone.to_string()]);
@@ -118,8 +101,7 @@ pub(crate) async fn write_moved<'a>(
     statements: &Statements,
     changes: impl Iterator<Item = &'a RowChange>,
 ) -> Result<()> {
-    let (detaches_bytes, has_events, has_runs) = (statements.has_bytes, true, true);
-    let batch = Batch { detaches_bytes, has_events, has_runs, ..Batch::default() };
+    let batch = Batch { is_moved: true, has_runs: true, ..Batch::default() };
     write_batch(connection, statements, batch, changes).await.map(drop)
 }
 
@@ -130,7 +112,7 @@ async fn write_batch<'a>(
     changes: impl Iterator<Item = &'a RowChange>,
 ) -> Result<Written> {
     for change in changes {
-        batch.push(change, statements.leaves_out_results)?;
+        batch.push(change)?;
     }
     if !batch.events.is_empty() && !statements.has_events {
         return Err(StorageError::InvalidData("it has no event tables".to_owned()));
@@ -175,11 +157,10 @@ struct Batch<'a> {
     operations: OperationColumns<'a>,
     first_progress: ProgressColumns<'a>,
     changed_progress: ProgressColumns<'a>,
-    detaches_bytes: bool,
     bytes: ByteColumns<'a>,
     events: EventColumns<'a>,
-    /// Whether the events of these coordinations are already in the tables.
-    has_events: bool,
+    /// Whether these come from another journal, with their results, and their events are written.
+    is_moved: bool,
     has_runs: bool,
     has_only_runs: bool,
     /// Whether it has only a few changes, none of them to a run.
@@ -287,12 +268,12 @@ fn has_same_state(before: &StoredCoordination, after: &StoredCoordination) -> bo
 }
 
 impl<'a> Batch<'a> {
-    fn push(&mut self, change: &'a RowChange, leaves_out_results: bool) -> Result<()> {
-        let stored = &change.stored;
+    fn push(&mut self, change: &'a RowChange) -> Result<()> {
+        let (stored, leaves_out_results) = (&change.stored, !self.is_moved);
         match &change.before {
             None => {
                 let request = &*stored.request;
-                let columns = RequestColumns::of(request, self.detaches_bytes);
+                let columns = RequestColumns::of(request, true);
                 let columns = columns.map_err(|error| invalid(&error))?;
                 if let Some(bytes) = columns.bytes {
                     self.bytes.ids.push(request.id.as_str());
@@ -303,7 +284,7 @@ impl<'a> Batch<'a> {
                 self.begun.push(stored, change.version, leaves_out_results)?;
                 self.operations.push(stored, columns.bodies);
                 self.first_progress.push(stored, None);
-                if request.kind == CoordinationType::EventSourcing && !self.has_events {
+                if request.kind == CoordinationType::EventSourcing && !self.is_moved {
                     self.events.push(stored)?;
                 }
             }

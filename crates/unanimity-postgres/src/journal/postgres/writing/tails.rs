@@ -3,7 +3,7 @@
 //! Every process writes to a queue several times per run. With a version check, most of these
 //! writes would conflict, and an old snapshot would make each one slower than the last. The records
 //! of a queue that has an owner are therefore only inserted, under the lock of its row and a check
-//! of its epoch (`added_queue_tails.sql`). Those beyond the counts in the row are its *tail*.
+//! of its epoch (`0003_generation.sql`). Those beyond the counts in the row are its *tail*.
 //!
 //! Invariants: every read of the row of a queue counts its tail; the row of a queue that may have a
 //! tail is updated only under its lock, except by an adoption, which leaves the counts unchanged; a
@@ -92,7 +92,7 @@ pub(crate) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
 
 /// Whether a record of the batch changes the row of a queue that may have a tail, or the batch
 /// would otherwise lock its rows in another order than [`lock`] does.
-pub(crate) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
+pub(crate) fn need_lock(batch: &[&Pending], view: &View) -> bool {
     let is_locked_too_early = |queue: &CoordinationId| {
         batch.iter().filter_map(|pending| view.get(&pending.append.id)).any(|other| {
             let id = &other.stored.request.id;
@@ -109,9 +109,9 @@ pub(crate) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bo
         };
         let has_history = queue.run.as_ref().is_some_and(|run| run.batches > 0);
         if may_have_tail(queue) {
-            !(can_append && fits_tail && has_history)
+            !(fits_tail && has_history)
         } else {
-            can_append && is_locked_too_early(&pending.append.id)
+            is_locked_too_early(&pending.append.id)
         }
     })
 }
@@ -200,12 +200,11 @@ pub(crate) fn is_contended(batch: &[&Pending], conflicts: u32) -> bool {
 }
 
 /// Begins a transaction, locks those of the rows that exist, and brings them up to date in `view`.
-/// An append to a tail locks its queue last, whereas earlier releases lock all rows by id.
+/// An append to a tail locks its queue last, so this does too.
 pub(crate) async fn lock(
     connection: &Connection,
     ids: &BTreeSet<CoordinationId>,
     view: &mut View,
-    are_queues_last: bool,
 ) -> Result<()> {
     static SQL: LazyLock<String> = LazyLock::new(|| {
         format!(
@@ -217,7 +216,7 @@ pub(crate) async fn lock(
         )
     });
     let mut ids: Vec<_> = ids.iter().collect();
-    ids.sort_by_key(|id| are_queues_last && is_queue(id));
+    ids.sort_by_key(|id| is_queue(id));
     let (names, versions): (Vec<&str>, Vec<i64>) =
         ids.iter().map(|id| (id.as_str(), view.get(*id).map_or(0, |it| it.version))).unzip();
     connection.begin(IDLE_LIMIT).await?;

@@ -380,7 +380,7 @@ impl<'a> Writer<'a> {
             self.connection = None;
             let connection = self.inner.connect_for_keys().await?;
             let has_events = self.inner.has_events.load(Ordering::Relaxed);
-            let statements = batch::prepare(&connection, false, has_events).await?;
+            let statements = batch::prepare(&connection, has_events).await?;
             self.connection = Some((connection, statements));
             self.last_commit.is_unchecked = true;
         }
@@ -394,13 +394,7 @@ impl<'a> Writer<'a> {
             return Err(StorageError::Unavailable(REWOUND.to_owned()));
         }
         match &mut self.connection {
-            Some((connection, statements)) => {
-                // The column may have been added since the connection was opened.
-                statements.has_bytes = self.inner.has_bytes.load(Ordering::Relaxed);
-                statements.leaves_out_results =
-                    self.inner.leaves_out_results.load(Ordering::Relaxed);
-                Ok(connection)
-            }
+            Some((connection, _)) => Ok(connection),
             None => Err(StorageError::Unavailable("not connected".to_owned())),
         }
     }
@@ -445,23 +439,22 @@ impl<'a> Writer<'a> {
 
     /// Brings the batch's rows into the view. Returns whether it has locked them in a transaction.
     async fn load_rows(&mut self, batch: &[&Pending], conflicts: u32) -> Result<bool> {
-        let has_tails = self.inner.has_tails.load(Ordering::Relaxed);
         if !tails::is_contended(batch, conflicts) {
             self.queues.expire(&mut self.view, &self.inner.own);
             self.load_missing(batch).await?;
-            if !tails::need_lock(batch, &self.view, has_tails) {
+            if !tails::need_lock(batch, &self.view) {
                 return Ok(false);
             }
         }
-        self.lock_rows(batch, has_tails).await.map(|()| true)
+        self.lock_rows(batch).await.map(|()| true)
     }
 
     /// Like [`Self::load_missing`], in a new transaction that locks the rows.
-    async fn lock_rows(&mut self, batch: &[&Pending], has_tails: bool) -> Result<()> {
+    async fn lock_rows(&mut self, batch: &[&Pending]) -> Result<()> {
         let Some((connection, _)) = &self.connection else { return Ok(()) };
         let ids = batch.iter().flat_map(|pending| ids_of(&pending.append)).collect();
         // Stale coordinations are not in the view, so they are loaded too.
-        let locked = tails::lock(connection, &ids, &mut self.view, has_tails).await;
+        let locked = tails::lock(connection, &ids, &mut self.view).await;
         match locked {
             Ok(()) => self.stale.retain(|id| !ids.contains(id)),
             // The next attempt has a new connection, and waits for as long as it takes.

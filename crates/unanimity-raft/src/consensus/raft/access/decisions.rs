@@ -13,7 +13,7 @@ use crate::consensus::{BEGIN_KEY, Begin, DecisionStatus, Proposal, Verdict};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
-use crate::protocol::replica::{Answer, Command, Rules, StandingDecision};
+use crate::protocol::replica::{Answer, Command, StandingDecision};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::consensus::raft) enum DecisionCall {
@@ -45,10 +45,6 @@ impl Inner {
             DecisionCall::Forget(_) if !self.has_member(&self.options.node_id) => {
                 let message = "it has not joined the cluster yet".to_owned();
                 return reply.send(Err(ClusterError::Behind { message }));
-            }
-            // An older member could not read the command.
-            DecisionCall::Forget(_) if self.rules() < Rules::RETENTION => {
-                return reply.send(Ok(None));
             }
             DecisionCall::Forget(decisions) => Command::ForgetDecisions { decisions },
         };

@@ -42,8 +42,6 @@ pub(super) enum Failure {
     /// The credentials or the cluster do not match.
     #[error("{0}")]
     Refused(String),
-    #[error("it runs an earlier release, which serves no clients; upgrade it")]
-    Outdated,
 }
 
 pub(super) struct Remote {
@@ -101,10 +99,10 @@ impl Remote {
     async fn ask(&self, to: &PeerAddress, request: Vec<u8>) -> Result<Response, Failure> {
         let called = self.network.probe(to, request, self.options.election_timeout).await;
         let response = match called.map(|bytes| message::decode(&bytes).map(|(it, _)| it)) {
-            Err(TransportError::Refused(reason)) | Ok(Err(reason)) => Err(Failure::Refused(reason)),
+            Err(TransportError::Refused(reason))
+            | Ok(Err(reason) | Ok(Response::Refused(reason))) => Err(Failure::Refused(reason)),
             Err(error) => Err(Failure::Unavailable(error.to_string())),
             Ok(Ok(Response::Failed(reason))) => Err(Failure::Unavailable(reason)),
-            Ok(Ok(Response::Refused(_))) => Err(Failure::Outdated),
             Ok(Ok(
                 Response::Hello { birth: Some(birth), .. }
                 | Response::Done { birth: Some(birth), .. },

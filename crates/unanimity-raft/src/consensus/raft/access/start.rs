@@ -13,11 +13,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::remote::{Failure, Remote};
 use super::{AccessError, Role, RunningNode};
 use crate::consensus::raft::client::RaftClient;
+use crate::consensus::raft::error::RaftError;
 use crate::consensus::raft::identity::Identity;
 use crate::consensus::raft::log_store::LogStore;
 use crate::consensus::raft::node::RaftNode;
 use crate::consensus::raft::options::RaftOptions;
-use crate::consensus::raft::transport::{Network, SetupError, TransportOptions};
+use crate::consensus::raft::transport::{Network, OTHER_GENERATION, SetupError, TransportOptions};
 
 /// How often a process checks whether its node's data is still locked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,7 +27,7 @@ const PORT_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a starting client waits for the nodes to accept or reject it.
 const GREETING_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a worker that cannot be a client waits for its sibling to exit. After a reload, that
-/// one may have an earlier release or other credentials.
+/// one may have other credentials.
 const RELOAD_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The options of a process's node, whichever process runs it.
@@ -52,6 +53,7 @@ impl Options {
             };
         }
         self.raft.check()?;
+        self.check_generation().await?;
         let loopback = self.transport.listen_for(&self.raft.nodes).await;
         let started = self.start_or_join(role).await;
         let Some(loopback) = loopback else { return started };
@@ -72,6 +74,31 @@ impl Options {
             }
             other => other,
         }
+    }
+
+    /// Fails while a node of another generation is running, before this node's first start would
+    /// close its data to that generation.
+    async fn check_generation(&self) -> Result<(), AccessError> {
+        if self.raft.data_dir.as_deref().is_some_and(|it| self.identity().is_current_in(it)) {
+            return Ok(());
+        }
+        let TransportOptions { cluster, security, .. } = &self.transport;
+        // Starting the node reports unusable credentials.
+        let Ok(client) = RaftClient::new(cluster.clone(), security.clone()) else { return Ok(()) };
+        let ask = |node| timeout(GREETING_PATIENCE, client.status(node, GREETING_PATIENCE));
+        let answers = futures_util::future::join_all(self.raft.nodes.iter().map(ask)).await;
+        for (node, answer) in self.raft.nodes.iter().zip(answers) {
+            if matches!(answer, Ok(Err(error)) if error.to_string().contains(OTHER_GENERATION)) {
+                return Err(
+                    RaftError::OtherGeneration(format!("{node}: {OTHER_GENERATION}")).into()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn identity(&self) -> Identity {
+        Identity::new(self.raft.cluster.as_str(), &self.raft.node_id)
     }
 
     async fn start_or_join(&self, role: Role) -> Result<Started, AccessError> {
@@ -141,8 +168,7 @@ impl Options {
 
     /// Whether `data_dir` has this node's data.
     fn has_data(&self) -> bool {
-        let identity = Identity::new(self.raft.cluster.as_str(), &self.raft.node_id);
-        self.raft.data_dir.as_deref().is_some_and(|it| identity.is_in(it))
+        self.raft.data_dir.as_deref().is_some_and(|it| self.identity().is_in(it))
     }
 
     fn is_data_locked(&self) -> bool {
@@ -153,7 +179,7 @@ impl Options {
         !self.raft.data_dir.as_deref().is_some_and(LogStore::is_open) && self.has_data()
     }
 
-    /// Whether the node responds at its address. Every release understands this request.
+    /// Whether the node responds at its address.
     async fn responds(&self) -> bool {
         let TransportOptions { cluster, security, own, .. } = &self.transport;
         let Ok(client) = RaftClient::new(cluster.clone(), security.clone()) else { return false };

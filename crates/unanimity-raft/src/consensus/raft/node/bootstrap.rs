@@ -26,7 +26,6 @@ use crate::consensus::raft::message::Answer;
 use crate::consensus::raft::state_machine::Applied;
 use crate::consensus::raft::transport::PeerAddress;
 use crate::consensus::raft::types::{Entry, Member, Membership, Number, Payload, number};
-use crate::protocol::replica::Rules;
 
 pub(super) async fn run(inner: Arc<Inner>) {
     let nodes = &inner.options.nodes;
@@ -45,13 +44,12 @@ pub(super) async fn run(inner: Arc<Inner>) {
             return;
         }
     };
-    // Version 0.1.0 has no incarnations.
+    // A node without a data directory has no incarnation, and would forget the number.
     let is_new = members.values().all(|member| member.incarnation.is_some());
     let birth = is_new.then(|| getrandom::u64().ok()).flatten();
-    let rules = members.values().map(|member| member.rules).min().unwrap_or(0);
     for node in nodes {
         let member = members.entry(number(&node.id)).or_insert_with(|| Member::from(node));
-        (member.birth, member.rules) = (birth, rules);
+        member.birth = birth;
     }
     // The node may have joined a cluster in the meantime.
     if let Err(error) = inner.raft.initialize(members).await {
@@ -66,19 +64,17 @@ async fn uninitialized_majority(
 ) -> Option<BTreeMap<Number, Member>> {
     let answers = inner.greet(others, inner.options.election_timeout).await;
     let own = inner.options.nodes.iter().find(|node| node.id == inner.options.node_id)?;
-    let mut empty = vec![(own, inner.incarnation, Rules::LATEST.number())];
+    let mut empty = vec![(own, inner.incarnation)];
     for (other, answer) in others.iter().zip(answers) {
         match answer {
             Some(Answer::Hello { is_initialized: true, .. }) => return None,
-            Some(Answer::Hello { incarnation, rules, .. }) => {
-                empty.push((other, incarnation, rules));
-            }
+            Some(Answer::Hello { incarnation, .. }) => empty.push((other, incarnation)),
             _ => {}
         }
     }
     let is_majority = empty.len() > usize::midpoint(others.len(), 1);
-    let member = |(node, incarnation, rules): (&PeerAddress, _, _)| {
-        (number(&node.id), Member { incarnation, rules, ..Member::from(node) })
+    let member = |(node, incarnation): (&PeerAddress, _)| {
+        (number(&node.id), Member { incarnation, ..Member::from(node) })
     };
     is_majority.then(|| empty.into_iter().map(member).collect())
 }

@@ -6,8 +6,8 @@
 //!
 //! Openraft 0.9 also has no pre-vote (Ongaro, "Consensus: Bridging Theory and Practice", 9.6): a
 //! follower that is cut off keeps raising its term, and deposes the leader when it returns. So
-//! elections are enabled only while a majority responds, and hears no leader either. Older releases
-//! always agree. Invariant: this only ever withholds an election, so it cannot affect safety.
+//! elections are enabled only while a majority responds, and hears no leader either. Invariant:
+//! this only ever withholds an election, so it cannot affect safety.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,10 +1,9 @@
 //! Records each node's incarnation in the membership, and rejects nodes whose data does not match.
-//! Also upgrades the cluster to newer rules once all members support them.
 //!
 //! A node announces itself to the others when it starts, and to the leader until its incarnation is
 //! recorded. Every request carries the incarnations of the sender and the receiver, so responses
-//! from a node that has forgotten its promises never count. Nodes without an incarnation (version
-//! 0.1.0, or no data directory) are accepted.
+//! from a node that has forgotten its promises never count. Nodes without an incarnation (no
+//! data directory) are accepted.
 //!
 //! Invariant: a node stops participating if it learns of a later incarnation of its data, or of
 //! different data under its id.
@@ -18,7 +17,6 @@ use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
 
 use super::{Inner, State};
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::consensus::raft::incarnation::Incarnation;
 use crate::consensus::raft::membership;
@@ -26,7 +24,6 @@ use crate::consensus::raft::message::{Answer, Request, Route};
 use crate::consensus::raft::server::removed_message;
 use crate::consensus::raft::transport::{PeerAddress, TransportError};
 use crate::consensus::raft::types::{Member, Number, number};
-use crate::protocol::replica::{Command, Rules};
 
 const NEW_NODE_HINT: &str = "start the node with a new id and an empty data_dir, and run \
     `unanimity raft add-node NEW_ID=HOST:PORT --config FILE`";
@@ -39,7 +36,6 @@ pub(super) async fn run(inner: Arc<Inner>) {
             sleep(inner.options.heartbeat_interval).await;
             if inner.is_leader() {
                 record(&inner).await;
-                follow_new_rules(&inner);
                 membership::finish_interrupted(&inner).await;
             } else if inner.incarnation.is_some() && !inner.is_recorded() {
                 let has_ended = inner.state.borrow().has_ended();
@@ -80,14 +76,6 @@ async fn record(inner: &Inner) {
     let writing = inner.while_leading(writing);
     if let Ok(Some(Err(error))) = timeout(inner.options.election_timeout * 2, writing).await {
         tracing::debug!(%error, "could not record the ids of the nodes' data; will retry");
-    }
-}
-
-/// Upgrades the cluster to the latest rules that every member supports. Runs on the leader.
-fn follow_new_rules(inner: &Inner) {
-    let rules = inner.rules();
-    if inner.applied.replica().rules() < rules {
-        inner.propose(vec![Command::Upgrade { rules }], Reply::new(drop));
     }
 }
 
@@ -132,15 +120,6 @@ impl Inner {
 
     fn is_recorded(&self) -> bool {
         self.recorded(&self.options.node_id) == self.incarnation
-    }
-
-    /// The latest rules that every member supports.
-    pub(in crate::consensus::raft) fn rules(&self) -> Rules {
-        // A member that has not started yet is assumed to run the same release as the others.
-        let rules = |member: &Member| {
-            member.incarnation.map_or(Rules::of_member(member.rules), Incarnation::rules)
-        };
-        self.membership().nodes().map(|(_, member)| rules(member)).min().unwrap_or_default()
     }
 
     /// The members whose latest incarnation is not recorded yet.

@@ -56,8 +56,8 @@ use crate::base::sync::lock;
 use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::cluster::{ClusterError, QuorumLost, ReplicaReader};
 use crate::db::private;
+use crate::model::generation::Generation;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
-use crate::model::workflow::level::Level;
 use crate::protocol::replica::Command;
 
 /// The maximum number of queued calls, and of queued reads, on this node.
@@ -462,7 +462,7 @@ fn new_instance(node_id: &str) -> Result<InstanceId, RaftError> {
     let mut bytes = [0; 8];
     getrandom::fill(&mut bytes).map_err(|error| RaftError::Stopped(error.to_string()))?;
     let node: String = node_id.chars().take(ID_CHARACTERS_MAX - 17).collect();
-    let text = format!("{node}-{}{:011x}", Level::mark(), u64::from_le_bytes(bytes) >> 20);
+    let text = format!("{node}-{}{:011x}", Generation::mark(), u64::from_le_bytes(bytes) >> 20);
     let invalid = |error| RaftError::Stopped(format!("invalid node id: {error}"));
     InstanceId::new(&text).map_err(invalid)
 }

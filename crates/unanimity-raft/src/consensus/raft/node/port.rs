@@ -23,7 +23,7 @@ use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal, Verdict};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::outcome::Decision;
 use crate::model::value::Value;
-use crate::protocol::replica::{Answer, Command, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, Replica};
 
 fn queue_full() -> ClusterError {
     let message =
@@ -85,17 +85,6 @@ impl ReplicatedLog for RaftNode {
         self.inner.birth()
     }
 
-    fn is_upgraded(&self) -> bool {
-        // Version 0.1.0 records no incarnation.
-        let membership = self.inner.membership();
-        let mut members = membership.nodes().peekable();
-        members.peek().is_some() && members.all(|(_, member)| member.incarnation.is_some())
-    }
-
-    fn rules(&self) -> Rules {
-        self.inner.rules()
-    }
-
     fn journal_opened(&self, stores: &JournalStores) -> Adoptions {
         lock(&self.inner.retirement.journals).push(Arc::clone(stores));
         Arc::clone(&self.inner.retirement.adoptions)
@@ -111,10 +100,8 @@ impl ReplicatedLog for RaftNode {
             stores.retain(|store| !journals.iter().any(|other| lock(other).contains(store)));
             Command::RetireStores { stores }
         };
-        if self.inner.rules() >= Rules::RETIREMENT {
-            let Call { commands, pending } = self.inner.retirement.call(vec![command]);
-            self.inner.propose(commands, pending.reply);
-        }
+        let Call { commands, pending } = self.inner.retirement.call(vec![command]);
+        self.inner.propose(commands, pending.reply);
     }
 
     fn listen(&self, listener: Arc<dyn ReplicaListener>) {

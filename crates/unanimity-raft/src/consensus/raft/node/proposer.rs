@@ -24,7 +24,7 @@ use crate::consensus::raft::message::{Answer, ProposalError, Request};
 use crate::consensus::raft::state_machine::{PendingCall, fail};
 use crate::consensus::raft::transport::{PeerAddress, TransportError};
 use crate::consensus::raft::types::Number;
-use crate::protocol::replica::{Command, Proposal};
+use crate::protocol::replica::{Command, Proposal, Rules};
 
 /// The maximum number of commands in a proposal. This many small commands make an entry of about 1
 /// MB, and more would delay other proposals.
@@ -70,7 +70,7 @@ impl Proposer {
             self.renew(&mut calls);
         }
         if !calls.is_empty() {
-            calls.splice(..0, self.inner.retirement.repeat());
+            calls.splice(..0, self.upgrade().into_iter().chain(self.inner.retirement.repeat()));
             self.propose(calls).await;
         }
         true
@@ -82,6 +82,15 @@ impl Proposer {
             let is_first = commands == 0;
             commands += call.commands.len();
             is_first || commands <= COMMANDS_MAX
+        })
+    }
+
+    /// Precedes every proposal until the cluster has the latest rules, so that no command of this
+    /// release is applied under earlier ones.
+    fn upgrade(&self) -> Option<Call> {
+        (self.inner.applied.replica().rules() < Rules::LATEST).then(|| Call {
+            commands: vec![Command::Upgrade { rules: Rules::LATEST }],
+            pending: PendingCall { count: 1, reply: Reply::new(drop) },
         })
     }
 

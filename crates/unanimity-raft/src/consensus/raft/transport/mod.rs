@@ -47,6 +47,7 @@ mod tls_test;
 
 pub use client::Client;
 pub use counts::TransportCounts;
+pub(super) use handshake_message::OTHER_GENERATION;
 pub use network::Network;
 pub use options::{FRAME_BYTES_MAX, Security, SetupError, TlsFiles, TransportOptions};
 pub use port::{AddressError, Handler, PeerAddress, Transport, TransportError};
