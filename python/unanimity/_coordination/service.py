@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timezone
@@ -240,7 +240,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._wanted_by_deliveries: list[str] = []
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
-        self._unfinished_blocks: Sequence[Block] = ()
+        self._unfinished_blocks: list[Block] = []
         self._has_reported_repeat = False
         self._draft_layers: dict[str, Any] = {}
         take_leases(self)
@@ -454,7 +454,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
             self._settings["starts_without_stores"] = True
         blocks = Blocks.at(self._journal_location())
-        self._unfinished_blocks = tuple(blocks.unfinished()) if blocks else ()
+        self._unfinished_blocks[:] = blocks.unfinished() if blocks else []
         self._settings["closed_stores"] = [
             (name, path)
             for it in self._unfinished_blocks

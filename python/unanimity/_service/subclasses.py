@@ -35,7 +35,6 @@ _PLAIN_STATE: dict[str, Any] = {
     "_has_native_locks": bool,
     "_default_keys": tuple,
     "_has_reported_repeat": bool,
-    "_unfinished_blocks": tuple,
     "_given_stores": type(None),
 }
 # No request can run if one of these has a foreign value.

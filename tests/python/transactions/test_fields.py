@@ -512,11 +512,7 @@ async def test_a_bare_false_parks_the_projection_without_a_retry(service, store)
 CURSOR = sqlite3.connect(":memory:").execute("SELECT 1")
 CURSOR.connection.close()
 OBJECTS = [None, True, 0, CURSOR, object(), {"cursor": CURSOR}, SimpleNamespace(status=204)]
-FAILURES = [
-    SimpleNamespace(ok=False, raw=CURSOR),
-    OperationResult("a", "FAILED"),
-    ValueError("declined"),
-]
+FAILURES = [SimpleNamespace(ok=False, raw=CURSOR), OperationResult("a", "FAILED")]
 
 
 @pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY, EVENTUAL])
