@@ -17,8 +17,8 @@ from .._observe.history.export import PAGE, csv_rows, pages
 from .._observe.history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
-from .._workflows.client.legacy_runs import history_of
 from .._workflows.client.run_description import describe_with
+from .._workflows.older.legacy_runs import history_of
 from .._workflows.replay.inline_step_fingerprints import without_fingerprint
 from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list

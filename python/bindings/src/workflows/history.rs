@@ -339,7 +339,7 @@ impl RecordedCall {
     }
 }
 
-/// Converts the tuples that `_workflows.client.legacy_runs` builds from the records of an earlier
+/// Converts the tuples that `_workflows.older.legacy_runs` builds from the records of an earlier
 /// release.
 pub(super) fn entries_of(entries: &Bound<'_, PyList>) -> PyResult<Vec<Entry>> {
     entries.iter().map(|entry| entry_of(entry.cast()?)).collect()

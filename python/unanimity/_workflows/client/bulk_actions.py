@@ -28,8 +28,8 @@ from ..._engine import RERUN_KEY, RETRY_TOPIC, RunHistory
 from ..._exceptions import InvalidRequest
 from ..._runtime.cleanup import run_to_completion
 from ..errors import CANCELLED_TYPE
+from ..outcomes import outcome_of
 from .failure_groups import cause_of
-from .legacy_runs import outcome_of
 from .reruns import Answers, find_link, finished_run, note_on_cleanup, plan_of, rerun
 from .run_listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
 

@@ -33,8 +33,8 @@ from ..._exceptions import InvalidRequest
 from ..._views.model import Facts, Table, View
 from ..._views.viewed import Printed
 from ..declarations.transaction_operations import checked_new_id
+from ..outcomes import Describe, outcome_of
 from ..replay.run_identity import id_of_rerun
-from .legacy_runs import Describe, outcome_of
 
 if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord

@@ -38,8 +38,9 @@ from ..._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Tabl
 from ..._views.shortened import shortened
 from ..._views.viewed import Drawn
 from ..declarations.remote_workflows import named_arguments
+from ..older.legacy_runs import history_of
+from ..outcomes import Describe
 from ..replay.inline_step_fingerprints import without_fingerprint
-from .legacy_runs import Describe, history_of
 from .reruns import find_link
 from .run_listing import Roster, read_roster, summary_of
 

@@ -20,9 +20,9 @@ from ..._values.type_hints.hints import ANY
 from ..declarations import streams
 from ..declarations.streams import StreamItem
 from ..errors import WorkflowCancelled
+from ..outcomes import outcome_of
 from ..replay.error_policy import PAUSE_SECONDS, is_journal_outage
 from ..replay.recorded_values import error_from_record
-from .legacy_runs import outcome_of
 from .reruns import Answers, RerunPlan, finished_run, plan_of, rerun
 from .run_description import WorkflowDescription, describe_in
 

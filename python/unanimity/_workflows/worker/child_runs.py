@@ -9,9 +9,9 @@ from ..._base.workflow_names import WORKFLOW_KEY
 from ..._engine import CALL_KEY, CANCEL_TOPIC, OPTIONS_KEY, RERUN_KEY
 from ..._exceptions import InvalidRequest
 from ..._types import Outcome
-from ..client.legacy_runs import outcome_of
 from ..client.run_description import history_in
 from ..declarations.decorators import WorkflowFunction
+from ..outcomes import outcome_of
 from ..replay.error_policy import ABANDONED, id_is_taken
 from ..replay.recorded_values import record_of_error
 from ..replay.run_identity import is_part_of, marks_of

@@ -15,11 +15,11 @@ from ..._exceptions import InvalidRequest
 from ..._values.tracebacks import report_of
 from ..client.dispatcher_listing import schedule_of
 from ..client.history_files import RecordedRun
-from ..client.legacy_runs import history_of
 from ..client.run_description import describe_with
 from ..client.run_listing import OPEN_STATES, read_runs, run_filter
 from ..declarations.remote_workflows import options_in_effect
 from ..errors import NEVER_IDLE, ReplayMismatch
+from ..older.legacy_runs import history_of
 from ..replay.error_policy import is_mistake
 from ..replay.event_loop import NeverIdle
 from ..replay.replayer import ReplayAgain, locate, replay

@@ -25,10 +25,10 @@ from ..._stores import (
     PrepareResult,
     PythonStore,
 )
-from ..client.legacy_runs import SUPERSEDED, convert
 from ..declarations.cleanup_detection import has_cleanup
 from ..declarations.remote_workflows import completed_options
 from ..declarations.step_queues import step_queues_of
+from ..older.legacy_runs import SUPERSEDED, convert
 from ..replay.code_fingerprints import fingerprint_of_workflow
 from .call_executor import CallExecutor
 from .run_driver import Driver

@@ -28,10 +28,10 @@ from ..._stores import is_async
 from ..._stores.errors import is_permanent
 from ..._stores.operations import add_to
 from ..._types import Outcome
-from ..client.legacy_runs import committed_at
 from ..declarations.decorators import StepFunction
 from ..declarations.retry_policy import requested_delay
 from ..declarations.transactions import TransactionFunction, add_all
+from ..outcomes import committed_at
 from ..replay.error_policy import (
     ABANDONED,
     id_is_taken,

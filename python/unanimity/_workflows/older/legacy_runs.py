@@ -11,23 +11,18 @@ changes nothing, so it can be repeated after a crash.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
-from ..._base.workflow_names import RUN_KEY, WORKFLOW_KEY
+from ..._base.workflow_names import WORKFLOW_KEY
 from ..._coordination.transactions.retry_attempts import ANSWER_KEY, attempt_id
 from ..._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
 from ..._types import CoordinationType, TransactionState
 from ..declarations.decorators import may_have_compensation
-from ..errors import CANCELLED_TYPE, StepFailed, WorkflowCancelled
+from ..outcomes import Describe, belongs_to, committed_at, micros, outcome_of
 
 if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
-
-Describe: TypeAlias = "Callable[[str], Awaitable[CoordinationRecord | None]]"
-"""Reads the record of a coordination."""
 
 SUPERSEDED = {"superseded": True}
 """The result of a step's saga that was still open when the journal was upgraded."""
@@ -95,7 +90,7 @@ async def _read_calls(describe: Describe, run_id: str) -> dict[int, Coordination
         numbers = range(first, after_last + _WINDOW + min(after_last, _READ_AHEAD_MAX))
         found = await asyncio.gather(*(describe(f"{run_id}//{number}") for number in numbers))
         for number, record in zip(numbers, found, strict=True):
-            if _belongs_to(record, run_id) and record and HISTORY_KEY in record.metadata:
+            if belongs_to(record, run_id) and record and HISTORY_KEY in record.metadata:
                 records[number], after_last = record, number + 1
         first = numbers.stop
     return records
@@ -106,14 +101,10 @@ async def _read_messages(describe: Describe, run_id: str) -> list[tuple[Any, ...
     while True:
         numbers = range(len(messages), len(messages) + 1 + min(len(messages), _READ_AHEAD_MAX))
         for record in await asyncio.gather(*(describe(f"{run_id}//inbox/{n}") for n in numbers)):
-            if record is None or not _belongs_to(record, run_id):
+            if record is None or not belongs_to(record, run_id):
                 return messages
-            body, at = record.operations[0], _micros(record.created_at)
+            body, at = record.operations[0], micros(record.created_at)
             messages.append(("imported", at, body["message_id"], body["topic"], body["value"]))
-
-
-def _belongs_to(record: CoordinationRecord | None, run_id: str) -> bool:
-    return record is not None and record.metadata.get(RUN_KEY) == run_id
 
 
 def _path_of(record: CoordinationRecord) -> str:
@@ -142,7 +133,7 @@ def _scheduled(
         is_pivot="pivot" in note,
         is_compensable=bool(undoing or is_declared),
     )
-    at = _micros(record.created_at)
+    at = micros(record.created_at)
     if "undoes" in note:
         return "scheduled", at, number, path, policy, None, None, numbers.get(path, number), False
     numbers[path] = number
@@ -154,7 +145,7 @@ async def _progress(
     describe: Describe, number: int, record: CoordinationRecord, converted: Converted
 ) -> list[tuple[Any, ...]]:
     """Return the entries for what has happened to a call since it was scheduled."""
-    kind, at = _kind_of(record), _micros(record.completed_at or record.updated_at)
+    kind, at = _kind_of(record), micros(record.completed_at or record.updated_at)
     if kind == "transaction":
         committed = await _committed_attempt(describe, record)
         if committed is None:
@@ -168,7 +159,7 @@ async def _progress(
     if step is not None and step.state == "completed":
         is_compensation = "undoes" in record.metadata[HISTORY_KEY]
         outcome = {"value": None} if is_compensation else await outcome_of(describe, record)
-        at = at if step.completed_at is None else _micros(step.completed_at)
+        at = at if step.completed_at is None else micros(step.completed_at)
         return [("completed", at, number, attempts, outcome)]
     if record.completed_at is not None or (kind == "step" and record.decision == "ABORT"):
         return [("completed", at, number, attempts, await outcome_of(describe, record))]
@@ -202,34 +193,6 @@ def _deliveries(
     return entries
 
 
-async def outcome_of(describe: Describe, record: CoordinationRecord) -> dict[str, Any]:
-    """Return the outcome of a finished run in either format, or of a step in the old one."""
-    result = record.steps[0].result if record.steps else None
-    if isinstance(result, dict):
-        if "unanimity.stopped" in result.get("error", ()):
-            # The engine has written this record, without the attributes of its class.
-            return {"error": {**result["error"], "state": vars(StepFailed())}}
-        return result
-    if WORKFLOW_KEY in record.metadata:
-        noted = await describe(f"{record.coordination_id}//end")
-        if noted is not None and _belongs_to(noted, record.coordination_id):
-            return {"error": _with_attributes(noted.operations[0]["error"])}
-    return {"stopped": record.error_message or f"{record.coordination_id} was aborted"}
-
-
-def _with_attributes(error: dict[str, Any]) -> dict[str, Any]:
-    """Complete the record of a cancellation, which release 3d7cb57c wrote without attributes."""
-    if error["type"] == CANCELLED_TYPE and "state" not in error:
-        return {**error, "state": vars(WorkflowCancelled())}
-    return error
-
-
-def committed_at(transaction: CoordinationRecord) -> int:
-    """Return when a commit was decided, which is after the last vote."""
-    votes = [store.voted_at for store in transaction.stores if store.voted_at is not None]
-    return _micros(max(votes, default=transaction.created_at))
-
-
 async def _committed_attempt(
     describe: Describe, first: CoordinationRecord
 ) -> CoordinationRecord | None:
@@ -241,7 +204,3 @@ async def _committed_attempt(
             return None
         record = later
     return record if record.decision == "COMMIT" else None
-
-
-def _micros(moment: datetime) -> int:
-    return round(moment.timestamp() * 1e6)
