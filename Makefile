@@ -59,7 +59,6 @@ BATCH = $(shell chrt --batch 0 echo chrt --batch 0 env 2>/dev/null)
 .PHONY: build-tests build-rust-tests build-python-tests build-python-integrations check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
 .PHONY: long-released long-windows long-free-threaded
-.PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
 .PHONY: mutants simulate simulate-cluster scenarios docs audit site site-serve
@@ -224,15 +223,6 @@ long-free-threaded:
 		$$(grep -E '^(pytest|hypothesis)' requirements-test.txt)
 	$(FREE_THREADED)/bin/python -m pytest $(PYTEST_OPTIONS) --part=python \
 		-k "not postgres" $$(cat tests/python/portable.txt)
-
-# Earlier names.
-verify: test
-faults torture:
-	$(MAKE) test-long PARTS=$@
-test-clients test-upgrade:
-	$(MAKE) test-long PARTS=$(@:test-%=%)
-postgres-versions:
-	$(MAKE) test-long PARTS=servers
 
 # make fix              formats, and fixes what the linters can fix
 fix: python $(VENV)/dev-ready

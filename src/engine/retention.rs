@@ -6,8 +6,7 @@
 //! prepared". Each end record therefore waits here until a later record from this process is known
 //! to be on disk, which suffices because the journal is totally ordered. Markers are then removed
 //! in batches. The journal drops the end record of a replaced process, and the new owner still
-//! needs the markers, so end records that may have been dropped are read back first. A request that
-//! a protected block may undo keeps its markers until the stores are cleared.
+//! needs the markers, so end records that may have been dropped are read back first.
 //!
 //! **Everything else** is removed just before the journal removes the coordination. Only the
 //! journal knows which coordinations are open, so data that a saga may need for compensation is
