@@ -161,6 +161,7 @@ pub(crate) fn eventual(count: u64) -> Ready {
         let request = checked(puts(number, "eventual_consistency"));
         let plan = eventual::Plan {
             steps: eventual::check(&request).expect("operations without sagas' keys"),
+            lock_timeout: WAIT,
             step_timeout: WAIT,
             backoff: backoff(number),
         };

@@ -206,9 +206,8 @@ class CoordinationRequest:
             The other keys depend on that store, such as "type", "key" and "value".
         timeout_seconds: How long the coordination may take. A two-phase commit that is still
             undecided after this time is aborted.
-        consistency_level: Controls locking, and when the call returns. With "strong", a two-phase
-            commit or an orchestrated saga locks the keys of its operations, each step of a
-            choreographed saga locks its own key, and the call returns when all changes are visible.
+        consistency_level: Controls locking, and when the call returns. With "strong", the request
+            locks the keys of its operations, and the call returns when all changes are visible.
             With "session", the call returns at the same point, but takes no locks. With "eventual",
             the call takes no locks, and returns as soon as the outcome is on disk, possibly before
             the changes are visible.

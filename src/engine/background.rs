@@ -35,7 +35,7 @@ pub(crate) fn start(core: &Arc<Core>) {
     if core.declared_queues().next().is_some() {
         core.ports.runtime.spawn_boxed(super::workflows::slot_deadlocks::run(Arc::downgrade(core)));
     }
-    if core.ports.locks.as_ref().is_some_and(|manager| manager.is_shared())
+    if core.ports.locks.as_ref().is_some_and(|manager| manager.has_fences())
         && core.ports.stores.iter().any(|(_, store, _)| store.has_token_floor())
     {
         let interval = core.ports.options.retention_interval;

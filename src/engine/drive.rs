@@ -72,6 +72,8 @@ pub(crate) struct EngineState {
     pub(crate) followers: Followers,
     /// Resumed coordinations that have requested their locks and may still be waiting for them.
     pub(crate) resumed_waits: Vec<SlotKey>,
+    /// The coordinations whose wait for locks a failing change would end.
+    pub(crate) lock_waits: Vec<SlotKey>,
     /// Adopted coordinations whose id is still in the table.
     pub(crate) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
     pub(crate) left_behind: LeftBehind,
@@ -335,7 +337,8 @@ impl EngineState {
         waits
     }
 
-    fn execute_effect(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+    pub(crate) fn execute_effect(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+        let Some(effect) = self.pass_if_locked(core, key, effect) else { return };
         let is_call = matches!(effect, Effect::Call { .. } | Effect::Execute { .. });
         if is_call && !self.call_starts(core, key, &effect) {
             return;
@@ -348,12 +351,21 @@ impl EngineState {
                 self.reclaim_permit(core, key);
                 self.call_step(core, key, effect);
             }
-            Effect::Cancel { step } => self.cancel_step(core, key, step),
+            Effect::Cancel { step } => {
+                self.cancel_step(core, key, step);
+                self.cancel_unlocked_call(core, key, step);
+            }
             Effect::EnterTurns { turns } => {
                 self.key_order.enter(core, &mut self.table, key, &turns);
+                self.lock_queued_keys(core, key, &turns);
             }
             Effect::AwaitProjections => self.await_projections(core, key),
-            Effect::LeaveTurn { turn } => self.key_order.leave_one(core, &self.table, key, turn),
+            Effect::LeaveTurn { turn } => {
+                self.key_order.leave_one(core, &self.table, key, turn);
+                if self.table.get(key).is_some_and(|it| it.machine.request().operations.len() > 1) {
+                    self.review_locks_soon(core, key);
+                }
+            }
             Effect::Propose { .. } | Effect::ReadDecision => self.call_decider(core, key, effect),
             Effect::Acquire { locks, timeout } => self.acquire(core, key, &locks, timeout),
             Effect::Release => {
@@ -368,7 +380,12 @@ impl EngineState {
             Effect::Alert { message } => self.alert(core, key, message),
             Effect::SendSlip { attempt } => self.send_slip(core, key, attempt),
             Effect::Answer(outcome) => self.answer(core, key, &outcome, false),
-            Effect::Finish(outcome) => self.answer(core, key, &outcome, true),
+            Effect::Finish(outcome) => {
+                if self.table.get(key).is_some_and(|it| it.machine.is_parked()) {
+                    self.review_locks_soon(core, key);
+                }
+                self.answer(core, key, &outcome, true);
+            }
             Effect::Close => self.closed(core, key),
             Effect::Record { .. } => unreachable!("`pump` handles records"),
         }
@@ -415,6 +432,7 @@ impl EngineState {
     pub(crate) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
         let mut entry = self.table.remove(key)?;
         entry.abandon_ticket(core);
+        entry.end_step_locks(core);
         self.outages.forget(key);
         self.step_outages.forget(key);
         core.release_run(key, &entry);
@@ -523,6 +541,7 @@ impl EngineState {
         self.probe_stores(core);
         self.probe_steps(core);
         self.bypass_parked(core);
+        self.end_waits_for_failing(core);
         self.offer_held(core);
         self.watch_dependencies(core);
         self.release_idle_work(core);

@@ -63,7 +63,7 @@ mod _engine {
     #[pymodule_export]
     use crate::events::{EventBus, EventSubscription, Relay};
     #[pymodule_export]
-    use crate::locks::{LockManager, LockWait, guard_of, is_awaited_by_next_holder};
+    use crate::locks::{LockManager, LockWait, changes_of, guard_of, is_awaited_by_next_holder};
     #[pymodule_export]
     use crate::observe::alert_inputs::certificate_expiries;
     #[pymodule_export]

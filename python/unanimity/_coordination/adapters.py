@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 from .._backends.consensus import IConsensusService
 from .._backends.locks import IDistributedLockManager
+from .._backends.locks.failing_changes import LongWaits
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import IS_FOR_ENGINE
-from .._backends.locks.releasing import acquire_after_retries
 from .._base.contexts import contextmanager
 from .._base.log import logger
 from .._exceptions import ConfigError
@@ -131,19 +131,29 @@ def is_built_in_manager(manager: object) -> bool:
     return isinstance(manager, NativeLockManager)
 
 
-def lock_manager_for_engine(manager: object) -> object:
-    """Return the native object of a built-in lock manager, or the methods of a custom one."""
+def needs_journal_locks(manager: object, is_journal_shared: bool) -> bool:
+    """Whether a manager cannot keep the locks of a dead process, so that the journal's must."""
     _check_methods(manager, "lock manager", _LOCK_METHODS)
+    if not isinstance(manager, NativeLockManager):
+        return True
+    is_custom = not _is_unchanged(manager, NativeLockManager, _LOCK_METHODS)
+    return is_custom and is_journal_shared and manager._kind == "local"
+
+
+def lock_manager_for_engine(
+    manager: object, built_in: NativeLockManager, waits: LongWaits
+) -> object:
+    """Return the native object of `built_in`, behind the methods of `manager` if it has its own."""
     base = NativeLockManager
     if isinstance(manager, base) and _is_unchanged(manager, base, _LOCK_METHODS):
         _reject_patches(manager, _LOCK_METHODS)
         return manager.for_service()
     methods = {name: getattr(manager, name) for name in _LOCK_METHODS}
     if iscoroutinefunction(methods["acquire_lock"]):
-        methods["acquire_lock"] = partial(_await_for_engine, acquire_after_retries, manager)
+        methods["acquire_lock"] = partial(_await_for_engine, waits.acquire_for_engine, manager)
     else:
         methods["acquire_lock"] = partial(_acquire_for_engine, methods["acquire_lock"])
-    return SimpleNamespace(**methods)
+    return SimpleNamespace(**methods, built_in=built_in.for_service())
 
 
 def _acquire_for_engine(acquire: Callable[..., Any], *arguments: Any) -> Any:

@@ -21,8 +21,10 @@ from .._backends.locks.block_locks import (
     covering,
     has_origin,
     is_called_under,
+    is_change,
     lent_to,
     locks_to_confirm,
+    needed_by,
     problem_with,
     submitting,
 )
@@ -43,7 +45,7 @@ from .._types import (
     Outcome,
     TransactionState,
 )
-from .lock_holders import details_of, holds_in, showing_wait
+from .lock_holders import details_of, holds_in, lenders_for, may_hold_locks, showing_wait
 from .transactions.retry_loop import Backoff, retry
 
 if TYPE_CHECKING:
@@ -62,6 +64,7 @@ _DELIVERING = "unanimity.delivering/"
 # How long the release of a lock may take after those attempts.
 _RELEASE_SECONDS = 2.0
 _PRUNE_MIN = 64
+_CHANGES = (CoordinationType.EVENTUAL_CONSISTENCY, "eventual_consistency")
 _Submitted = TypeVar("_Submitted")
 _Submit = Callable[[Any, CoordinationRequest, Any], _Submitted]
 
@@ -83,9 +86,11 @@ class Origin:
 class _Holder(Origin):
     """A caller whose locks must outlast the request, which names them."""
 
-    def __init__(self, service: ServiceCore, locks: set[LentLock]) -> None:
-        self._service, self._locks = service, locks
-        self.ending: Future[None] | None = cover(locks)
+    def __init__(self, service: ServiceCore, locks: set[LentLock], joined: set[LentLock]) -> None:
+        self._service, self._locks = service, locks - joined
+        self.joining: Future[None] | None = cover(joined)
+        """Like `ending`, for the locks that a change joins, and needs only until it is accepted."""
+        self.ending: Future[None] | None = cover(self._locks)
         """Keeps the locks. It is None once the submitted request has taken it over."""
         self.request: CoordinationRequest
 
@@ -96,13 +101,15 @@ class _Holder(Origin):
             return submit(engine, self.request, decider)
 
     async def result(self, future: asyncio.Future[CoordinationResult]) -> CoordinationResult:
-        ending, self.ending = self.ending, None
+        ending, joining, self.ending, self.joining = self.ending, self.joining, None, None
         try:
             with showing_wait(self._service, self.request.coordination_id, is_submitted=True):
-                return await (future if ending is None else asyncio.shield(future))
+                return await (asyncio.shield(future) if ending or joining else future)
         finally:
             if ending is not None:
                 _uncover_later(self._service, self.request, future, self._locks, ending)
+            if joining is not None:
+                _uncover_when_accepted(self._service, self.request.coordination_id, future, joining)
 
 
 _PLAIN: AbstractAsyncContextManager[Origin] = nullcontext(Origin())
@@ -115,25 +122,29 @@ def origin_of(
     holds = holds_in(service)
     if has_origin() or (holds and any(it.requester != request.coordination_id for it in holds)):
         return _as_holder(service, request)
+    if request.coordination_type in _CHANGES and may_hold_locks():
+        return _as_holder(service, request)
     return _PLAIN
 
 
 @asynccontextmanager
 async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> AsyncIterator[Origin]:
-    manager = service._manager()
-    async with lent_to(request, manager) as held:
+    async with lent_to(request, service._lock_layers()) as held:
         await service._ready()
         locks, around = covering(request, held), locks_to_confirm()
-        own = [it for it in around if it.manager is manager and service._has_native_locks]
+        own = [it for it in around if it.manager is service._built_in_locks()]
         guarded = [it for it in own if it in locks]
-        holder = _Holder(service, locks)
+        needed = needed_by(request)[0] if is_change(request) else set()
+        holder = _Holder(service, locks, {it for it in locks if it.resource_id in needed})
         try:
             problem = await problem_with(it for it in around if it not in guarded)
-            holder.request = annotated(request, held, guarded, problem)
+            holder.request = annotated(
+                request, held, guarded, problem, lenders_for(service, needed)
+            )
             yield holder
         finally:
-            if holder.ending is not None:
-                holder.ending.set_result(None)
+            for ending in filter(None, (holder.ending, holder.joining)):
+                ending.set_result(None)
 
 
 def _uncover_later(
@@ -168,6 +179,28 @@ def _uncover_later(
         accepted()
     else:
         response.add_done_callback(accepted)
+
+
+def _uncover_when_accepted(
+    service: ServiceCore,
+    id: str,
+    response: asyncio.Future[CoordinationResult],
+    ending: Future[None],
+) -> None:
+    """Complete `ending` once a change has been accepted or rejected."""
+
+    async def until_accepted() -> None:
+        while not response.done():
+            with suppress(UnanimityError):
+                status = await service._status_of(id)
+                if status is not None and status.final_state is TransactionState.COMMITTING:
+                    return
+            await asyncio.wait([response], timeout=_POLL_SECONDS[1])
+
+    if response.done():
+        ending.set_result(None)
+    else:
+        run_later(until_accepted()).add_done_callback(lambda _: ending.set_result(None))
 
 
 def _is_over(response: asyncio.Future[CoordinationResult]) -> bool:

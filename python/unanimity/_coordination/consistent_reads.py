@@ -198,16 +198,17 @@ class Reading:
                 requests.append((store, LockType.SHARED))
             elif keys:
                 requests.append((store, LockType.INTENT_SHARED))
+                # On a key, that mode excludes transactions, but not eventual changes.
                 requests += {
                     _engine.resource_of_key(store, key): (
-                        LockType.EXCLUSIVE if key in self._exclusive else LockType.SHARED
+                        LockType.EXCLUSIVE if key in self._exclusive else LockType.INTENT_SHARED
                     )
                     for key in sorted(keys)
                 }.items()
         began = monotonic()
         patience = min(self._lock_timeout, max(0.0, self._until - began))
         try:
-            self._locks = await acquire_locks(await self._service._locks(), requests, patience)
+            self._locks = await acquire_locks(self._service._lock_layers(), requests, patience)
             self._locked_at = monotonic()
         except LockError:
             # The caller's own transaction may hold the locks, or a deadlock was detected. Back off.

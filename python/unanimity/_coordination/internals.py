@@ -172,6 +172,11 @@ class Internals:
         """Start the service if necessary, and return its lock manager."""
         return await self._service._locks()
 
+    async def lock_layers(self) -> list[IDistributedLockManager]:
+        """Start the service if necessary, and return the managers that each lock is taken from."""
+        await self.ready()
+        return self._service._lock_layers()
+
     # ---- the engine ----
 
     async def call_engine(

@@ -10,17 +10,18 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from threading import Thread
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from .._backends.locks.block_locks import LentLock
-from .._backends.locks.native import NativeLockManager
-from .._backends.locks.owners import OwnedName
+from .._backends.locks.owners import OwnedName, has_claims
 from .._backends.locks.services import ServiceRecord, note_of_unlisted, parse, processes_of
 from .._backends.locks.waits import wait_of
 from .._base.contexts import contextmanager
@@ -28,6 +29,7 @@ from .._base.ids import mint
 from .._base.timeouts import with_timeout
 from .._engine import Coordinator
 from .._exceptions import LockTimeout, UnanimityError
+from .._runtime.attempt import CURRENT
 from .._runtime.cleanup import run_later
 from .._runtime.loop_thread import waiting_thread
 from .._types import LockType, TransactionState
@@ -57,6 +59,8 @@ class Hold:
     """None if the task's waits need not be shown for these locks."""
     kept: Sequence[LentLock] = ()
     """The requester's locks whose blocks have ended."""
+    lendable: Callable[[], Sequence[str]] = tuple
+    """Returns the locks of a transaction that an eventual change may use."""
 
     def waits_for_caller(self) -> bool:
         """Whether the requester releases nothing while the current task is waiting."""
@@ -70,6 +74,36 @@ class Hold:
 
 
 _holds: ContextVar[tuple[Hold, ...]] = ContextVar("unanimity_holds", default=())
+
+
+# The holds of blocking transactions, by source. Each of their calls has a new context.
+_of_threads: WeakKeyDictionary[Thread, dict[object, Hold]] = WeakKeyDictionary()
+
+
+def note_hold_of_thread(hold: Hold) -> Callable[[], object] | None:
+    """Note a hold for the thread that is making a blocking call. Returns the removal."""
+    if (waiting := waiting_thread()) is None:
+        return None
+    holds = _of_threads.setdefault(waiting.thread, {})
+    holds[hold.source] = hold
+    return partial(holds.pop, hold.source, None)
+
+
+def may_hold_locks() -> bool:
+    """Whether the caller may hold a lock outside a lock block."""
+    return bool(_holds.get() or has_claims() or CURRENT.get() or waiting_thread())
+
+
+def lenders_for(service: ServiceCore, needed: set[str]) -> dict[str, str]:
+    """Return the requesters under which the caller holds these locks outside a lock block."""
+    found = service._built_in_locks()._holders.owners.exclusive_holder(needed)
+    holds = holds_in(service)
+    if (waiting := waiting_thread()) is not None:
+        holds += _of_threads.get(waiting.thread, {}).values()
+    for hold in holds:
+        if hold.service is service and hold.requester is not None:
+            found |= dict.fromkeys(needed.intersection(hold.lendable()), hold.requester)
+    return found
 
 
 def holds_in(service: ServiceCore) -> list[Hold]:
@@ -109,9 +143,7 @@ def showing_wait(service: ServiceCore, waiter: str, is_submitted: bool = False) 
 
 async def _show(service: ServiceCore, holder: str, waiter: str, is_submitted: bool) -> None:
     """Add an edge to the wait-for graph until cancelled. Without it, timeouts end a deadlock."""
-    manager, name = service._manager(), f"unanimity.waits/{mint()}"
-    if not isinstance(manager, NativeLockManager):
-        return
+    manager, name = service._built_in_locks(), f"unanimity.waits/{mint()}"
     with suppress(UnanimityError):
         status = await service._status_of(waiter) if is_submitted else None
         if status is None or status.final_state is TransactionState.INITIATED:

@@ -16,7 +16,7 @@ from functools import partial
 from inspect import isawaitable
 from threading import get_ident
 from time import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import ref
 
 from .. import _engine
@@ -24,7 +24,8 @@ from .._backends.consensus import IConsensusService
 from .._backends.events import IEventBus
 from .._backends.events.buses import NativeEventBus
 from .._backends.locks import IDistributedLockManager
-from .._backends.locks.journal import locks_of_journal, usable, warn_of_custom
+from .._backends.locks.failing_changes import LongWaits
+from .._backends.locks.journal import check_privileges, locks_of_journal
 from .._backends.locks.managers import LocalLockManager
 from .._backends.locks.services import new_record
 from .._base.arguments import checked_text
@@ -72,6 +73,7 @@ from .adapters import (
     converted_request,
     lock_manager_for_engine,
     native_node,
+    needs_journal_locks,
     places_of,
     start_nodes,
     store_for_engine,
@@ -208,7 +210,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._service_config, only_given=self._service_config is not config
         )
         self._owned_parts: list[Any] = []
-        self._own_locks: IDistributedLockManager | None = None
+        self._own_locks: NativeLockManager | None = None
+        self._long_lock_waits = LongWaits(self._failing_changes)
         self._journal_locks: IDistributedLockManager | None = None
         self._build_from_config(node_id)
         self._default_timeout = self._settings.pop("default_transaction_timeout_seconds", 300)
@@ -438,14 +441,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         consensus = consensus_for_engine(self.consensus)
         if not self._is_journal_given:
             warn_of_local_journal(self.consensus, self._journal)
-        locks = lock_manager_for_engine(self._manager())
-        self._has_native_locks = isinstance(locks, _engine.LockManager)
-        if not self._has_native_locks and (
-            self._is_journal_in_cluster or self._journal != "memory:"
-        ):
-            warn_of_custom(self._manager())
-        is_default = self.lock_manager is None or self.lock_manager is self._journal_locks
-        self._settings["service_record"] = new_record(self._manager(), is_default, self.stores)
+        built_in = self._built_in_locks()
+        locks = lock_manager_for_engine(self._manager(), built_in, self._long_lock_waits)
+        is_default = built_in is self._own_locks or built_in is self._journal_locks
+        self._settings["service_record"] = new_record(built_in, is_default, self.stores)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self._service_config, bridge, self.stores)
         is_measured = self._service_config.monitoring.metrics_enabled
@@ -539,6 +538,18 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         assert manager is not None, "the lock manager is chosen before the service starts"
         return manager
 
+    def _built_in_locks(self) -> NativeLockManager:
+        """Return the manager whose locks the engine relies on. A custom one is in front of it."""
+        return self._own_locks or cast("NativeLockManager", self.lock_manager)
+
+    def _lock_layers(self) -> list[IDistributedLockManager]:
+        """Return the managers from which each lock is taken, in that order."""
+        manager, built_in = self._manager(), self._built_in_locks()
+        return [built_in] if manager is built_in else [manager, built_in]
+
+    async def _failing_changes(self, lock_names: list[str]) -> list[str]:
+        return await self._call_coordinator(Coordinator.failing_changes, lock_names)
+
     async def _choose_locks(self) -> None:
         if self._has_locks():
             return
@@ -548,7 +559,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if self._service_config.lock_manager.backend == "local":
             chosen: NativeLockManager = LocalLockManager(max_wait_time_seconds=bound)
         else:
-            chosen = await usable(self._locks_of_journal(bound))
+            chosen = self._locks_of_journal(bound)
+            await check_privileges(chosen)
         # Another caller may have chosen one in the meantime.
         if self._has_locks():
             await chosen.close()
@@ -557,7 +569,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._owned_parts.append(chosen)
 
     def _has_locks(self) -> bool:
-        return self.lock_manager is not None or self._own_locks is not None
+        if self._own_locks is not None or self.lock_manager is None:
+            return self._own_locks is not None
+        is_shared = self._is_journal_in_cluster or self._journal != "memory:"
+        return not needs_journal_locks(self.lock_manager, is_shared)
 
     def _locks_of_journal(self, max_wait: float | None = None) -> NativeLockManager:
         consensus = None if self._is_journal_given else self.consensus

@@ -2,7 +2,8 @@
 
 Invariants: these are the same locks that transactions with strong consistency acquire, so the two
 exclude each other; a transaction's locks are owned by its id, so it never waits for itself; they
-are released when the transaction finishes.
+are released when the transaction finishes. With a custom manager, each lock is taken from that one
+first, and then from the built-in one.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from time import monotonic
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
 from .._backends.locks.block_locks import LentLock, is_listed
+from .._backends.locks.failing_changes import watched
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import OwnedName, owned_name
 from .._backends.locks.releasing import acquire_after_retries, release_or_retry
@@ -39,7 +41,14 @@ from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
 from .._types import CoordinationRequest, LockType
 from .block_requests import Guard, wanting
-from .lock_holders import Hold, holds_in, name_blockers, note_hold, showing_wait
+from .lock_holders import (
+    Hold,
+    holds_in,
+    name_blockers,
+    note_hold,
+    note_hold_of_thread,
+    showing_wait,
+)
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -82,7 +91,9 @@ class ServiceLock:
         self.covers = True
         """Whether the lock is kept for the block's transactions."""
         self._timeout = timeout
-        self._holding: Any = None
+        self._exits = AsyncExitStack()
+        self.lent: list[LentLock] = []
+        """The block's locks as they are lent to its transactions."""
         self._was_entered = self._is_in_use = False
 
     def __del__(self) -> None:
@@ -93,12 +104,6 @@ class ServiceLock:
                 RuntimeWarning,
                 stacklevel=2,
             )
-
-    @property
-    def lent(self) -> LentLock | None:
-        """The lock as it is lent to the block's transactions, while it is held."""
-        lent: LentLock | None = getattr(self._holding, "lent", None)
-        return lent
 
     async def __aenter__(self) -> ActiveLock:
         self.check_not_held_by(asyncio.current_task())
@@ -116,46 +121,56 @@ class ServiceLock:
             raise
 
     async def _acquire(self) -> ActiveLock:
-        manager = await self._service._locks()
-        name, mode, _ = self._names
+        service, (name, mode, _) = self._service, self._names
+        await service._ready()
         self._requester = self._requester or _Requester()
         guard = None
-        if self.covers and isinstance(manager, NativeLockManager):
-            await _check_lock_manager(self._service, name)
-            guard = Guard(self._service, manager, name, mode)
-            with wanting(self._service, name):
+        if self.covers:
+            await _check_lock_manager(service, name)
+            guard = Guard(service, service._built_in_locks(), name, mode)
+            with wanting(service, name):
                 await guard.await_first_attempts(self._timeout)
         self._names = (name, mode, self._requester.next_id())
-        if isinstance(manager, NativeLockManager):
-            self._holding = manager.lock(name, mode, OwnedName(self._names[2]), self._timeout)
-        else:
-            self._holding = _CustomManagerLock(manager, self._names, self._timeout, self.covers)
-        began = monotonic()
         try:
-            with showing_wait(self._service, self._names[2]), wanting(self._service, name):
-                held: ActiveLock = await self._holding.__aenter__()
-                await self._await_guard(guard, began)
+            with showing_wait(service, self._names[2]), wanting(service, name):
+                async with AsyncExitStack() as exits:
+                    held = await self._enter(exits, guard)
+                    self._exits = exits.pop_all()
         except LockTimeout as error:
-            self._service._refusals.note_lock(self._names[2], error, self._timeout)
-            await name_blockers(self._service, error)
+            service._refusals.note_lock(self._names[2], error, self._timeout)
+            await name_blockers(service, error)
             raise
         if not self.covers:
-            self._holding.lent.withdraw()
+            for lent in self.lent:
+                lent.withdraw()
         self.note_held_by(asyncio.current_task())
         return held
 
-    async def _await_guard(self, guard: Guard | None, began: float) -> None:
-        """Wait for the requests of earlier holders. Releases the lock on failure."""
-        try:
-            if guard is not None:
-                self._holding.lent.give_notice = guard.give_notice
-                timeout = None if self._timeout is None else self._timeout - (monotonic() - began)
-                await guard.await_earlier_blocks(timeout)
-            if self.covers and (repairs := self._service._repairs) is not None:
-                await repairs.note_lock(self._service, self._names[0])
-        except BaseException as error:
-            await self._holding.__aexit__(type(error), error, None)
-            raise
+    async def _enter(self, exits: AsyncExitStack, guard: Guard | None) -> ActiveLock:
+        """Acquire the locks, and wait for the requests of earlier holders."""
+        service, (name, mode, requester) = self._service, self._names
+        built_in, id, began = service._built_in_locks(), OwnedName(requester), monotonic()
+        self.lent, timeout = [], self._timeout
+        # The intent of a change on its store is compatible with a shared lock.
+        is_on_store = mode is LockType.SHARED and name in service.stores
+        for resource in filter(None, [name, _engine.changes_of(name) if is_on_store else None]):
+            for manager in service._lock_layers():
+                holding: Any = (
+                    built_in.lock(resource, mode, id, timeout)
+                    if manager is built_in
+                    else _CustomManagerLock(manager, (resource, mode, id), timeout, self.covers)
+                )
+                with service._long_lock_waits.watching(resource):
+                    await exits.enter_async_context(holding)
+                self.lent.append(holding.lent)
+                if guard is not None and manager is built_in and resource == name:
+                    holding.lent.give_notice = guard.give_notice
+                timeout = _time_left(self._timeout, began)
+        if guard is not None:
+            await guard.await_earlier_blocks(timeout)
+            if service._repairs is not None:
+                await service._repairs.note_lock(service, name)
+        return self.lent[0].held
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""
@@ -191,10 +206,10 @@ class ServiceLock:
     ) -> None:
         self.note_held_by(None)
         try:
-            await self._holding.__aexit__(kind, error, trace)
+            await self._exits.__aexit__(kind, error, trace)
         finally:
-            if self._requester is not None and self.lent is not None:
-                self._requester.kept.append(self.lent)
+            if self._requester is not None:
+                self._requester.kept += self.lent
             self._is_in_use, self._requester = False, None
 
 
@@ -254,7 +269,9 @@ class KeyLocks:
 
     def __init__(self, service: ServiceCore, requester_id: str) -> None:
         """Use the transaction's id as the requester id."""
-        self._service, self._manager = service, service._manager()
+        self._service, self._manager = service, service._built_in_locks()
+        self._held_in_custom: list[ActiveLock] = []
+        self._forget_thread: Callable[[], object] | None = None
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
         self._renewing: asyncio.Future[None] | None = None
@@ -274,26 +291,32 @@ class KeyLocks:
         """Lock a key the way a transaction does, with an intent lock on its store."""
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
-        manager, id = self._manager, self._requester_id
-        if isinstance(manager, NativeLockManager):
-            name = owned_name(id, (await self._service._ready()).lock_owner())
-            with showing_wait(self._service, id):
-                granted = await (
-                    manager._acquire_many(wishes, name, timeout, may_extend=timeout is KEY_TIMEOUT)
-                    if manager._is_own("acquire_many")
-                    else manager.acquire_many(wishes, name, timeout)
-                )
-            await self._keep(granted)
-            note_hold(Hold(self, self._service, asyncio.current_task(), id))
-            return
-        for resource_id, kind in wishes:
-            names = (resource_id, kind, self._requester_id)
-            await self._keep([await _acquired(self._manager, names, timeout)])
+        service, manager, id = self._service, self._manager, self._requester_id
+        name, began = owned_name(id, (await service._ready()).lock_owner()), monotonic()
+        may_extend = timeout is KEY_TIMEOUT
+        with showing_wait(service, id), service._long_lock_waits.watching(wishes[1][0]):
+            if (custom := service._manager()) is not manager:
+                for resource_id, kind in wishes:
+                    held = await _acquired(custom, (resource_id, kind, name), timeout)
+                    self._held_in_custom.append(held)
+                    await self._keep([])
+                timeout = _time_left(timeout, began)
+            granted = await (
+                manager._acquire_many(wishes, name, timeout, may_extend=may_extend)
+                if manager._is_own("acquire_many")
+                else manager.acquire_many(wishes, name, timeout)
+            )
+        await self._keep(granted)
+        hold = Hold(self, service, asyncio.current_task(), id, lendable=self._lendable)
+        note_hold(hold)
+        if self._forget_thread is None:
+            self._forget_thread = note_hold_of_thread(hold)
+
+    def _lendable(self) -> list[str]:
+        return [it.resource_id for it in self._held if it.lock_type is not LockType.SHARED]
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""
-        if not isinstance(self._manager, NativeLockManager):
-            return
         for held in self._held:
             # The intent lock on the store does not protect any data that was read.
             if held.lock_type in _INTENTS or await self._manager.renew(held.lock_id):
@@ -310,7 +333,7 @@ class KeyLocks:
     def named_in(self, request: CoordinationRequest) -> CoordinationRequest:
         """Return a request that the engine rejects if a lock ends before the request has begun."""
         ids = [it.lock_id for it in self._held if it.lock_type not in _INTENTS]
-        if not ids or not isinstance(self._manager, NativeLockManager):
+        if not ids:
             return request
         if (lease := self._manager._lease) is not None and self._renewing is None:
             self._renewing = run_later(_renew(self._manager, ids, lease / 3))
@@ -319,36 +342,49 @@ class KeyLocks:
 
     def outlast_request(self, timeout: float) -> None:
         """Keep the locks until the request has finished. It may not have its own yet."""
-        held, self._held = self._held, []
+        held = self._take_all()
 
         async def release_afterwards() -> None:
             try:
                 with suppress(UnanimityError, asyncio.TimeoutError):
                     await with_timeout(self._service._end_of(self._requester_id), timeout)
             finally:
-                await run_to_completion(self._release(held))
+                await run_to_completion(self._release(*held))
 
         run_later(release_afterwards())
 
     async def release(self) -> None:
         """Release the locks, even if the task is cancelled. A failure is only logged."""
-        held, self._held, self._has_ended = self._held, [], True
+        held, self._has_ended = self._take_all(), True
+        if self._forget_thread is not None:
+            self._forget_thread()
         note_hold(Hold(self, self._service, None, None))
-        if held:
+        if any(held):
             try:
                 await join_threads()
             finally:
-                await run_to_completion(self._release(held))
+                await run_to_completion(self._release(*held))
 
-    async def _release(self, held: list[ActiveLock]) -> None:
+    def _take_all(self) -> tuple[list[ActiveLock], list[ActiveLock]]:
+        held = self._held, self._held_in_custom
+        self._held, self._held_in_custom = [], []
+        return held
+
+    async def _release(self, held: list[ActiveLock], in_custom: list[ActiveLock]) -> None:
         if self._renewing is not None:
             self._renewing.cancel()
         manager, id = self._manager, self._requester_id
         ids, what = [it.lock_id for it in reversed(held)], f"the locks of {id}"
-        if isinstance(manager, NativeLockManager) and manager._is_own("release_lock"):
+        if manager._is_own("release_lock"):
             await release_or_retry(what, partial(manager._release_many, ids, id))
         else:
             await release_or_retry(what, *(partial(manager.release_lock, it, id) for it in ids))
+        release = self._service._manager().release_lock
+        await release_or_retry(what, *(partial(release, it.lock_id, id) for it in in_custom[::-1]))
+
+
+def _time_left(timeout: float | None, began: float) -> float | None:
+    return None if timeout is None else max(0.0, timeout - (monotonic() - began))
 
 
 async def _renew(manager: NativeLockManager, lock_ids: list[str], interval: float) -> None:
@@ -383,7 +419,7 @@ async def _acquired(
     resource_id, mode, requester_id = names
     # The interface takes whole seconds, and has no way to wait indefinitely.
     seconds = 365 * 86_400 if timeout is None else max(0, round(timeout))
-    result = await acquire_after_retries(manager, resource_id, mode, requester_id, seconds)
+    result = await watched(acquire_after_retries(manager, resource_id, mode, requester_id, seconds))
     if not result.acquired or result.lock_id is None or result.acquired_at is None:
         raise _lock_error(resource_id, result)
     return ActiveLock(

@@ -19,6 +19,7 @@ from .._backends.events import buses as _buses
 from .._backends.events.rabbitmq import bus as _rabbitmq
 from .._backends.locks import ActiveLock, IDistributedLockManager
 from .._backends.locks import managers as _managers
+from .._backends.locks.block_locks import LentLock
 from .._backends.locks.native import Holding as _Holding
 from .._backends.locks.native import NativeLockManager as _NativeLockManager
 from .._backends.locks.raft import RaftLockManager as _RaftLockManager
@@ -484,10 +485,13 @@ class Snapshots(BlockingContext, async_class=_Snapshots):
 class _LendingLock(BlockingContext):
     """A lock for a `with` block. Transactions in the same thread do not wait for it."""
 
+    def _lent(self) -> list[LentLock]:
+        return [self._async.lent] if self._async.lent is not None else []
+
     def __enter__(self) -> ActiveLock:  # type: ignore[override]
         held: ActiveLock = self._enter()
-        if self._async.lent is not None:
-            self._async.lent.offer()
+        for lent in self._lent():
+            lent.offer()
         return held
 
     def _exit(
@@ -496,13 +500,17 @@ class _LendingLock(BlockingContext):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if self._async.lent is not None:
-            self._async.lent.withdraw()
+        for lent in self._lent():
+            lent.withdraw()
         super()._exit(kind, error, trace)
 
 
 class ServiceLock(_LendingLock, async_class=_ServiceLock):
     """A named lock for a `with` block. Created by `CoordinationService.lock`."""
+
+    def _lent(self) -> list[LentLock]:
+        lent: list[LentLock] = self._async.lent
+        return lent
 
     def __enter__(self) -> ActiveLock:  # type: ignore[override]
         # Each call has its own task, so only the thread shows that blocks are nested.

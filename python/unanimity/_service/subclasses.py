@@ -32,7 +32,6 @@ _PLAIN_STATE: dict[str, Any] = {
     "_pid": int,
     "_thread": int | None,
     "_is_loop_running": object,
-    "_has_native_locks": bool,
     "_default_keys": tuple,
     "_has_reported_repeat": bool,
     "_given_stores": type(None),

@@ -214,6 +214,8 @@ impl EngineState {
         entry.enlisted = enlisted;
         entry.is_nested = is_nested;
         entry.origin = origin;
+        self.find_lenders(&mut entry);
+        entry.plan_step_locks();
         entry.locks.first_started = self.first_starts.of(&request.id);
         entry.waiters.push(waiter);
         let key = self.table.insert(entry);

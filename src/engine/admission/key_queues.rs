@@ -14,7 +14,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::protocol::Input;
-use crate::protocol::key_order::{KeyQueues, OrderingKey};
+use crate::protocol::key_order::{KeyQueues, OrderingKey, Trouble};
 
 use super::key_reads::KeyReads;
 use crate::engine::core::Core;
@@ -35,7 +35,13 @@ pub(crate) struct Places {
     /// The coordination, if this process drives it.
     pub(crate) slot: Option<SlotKey>,
     /// The keys whose queues it is in, each with its index in that coordination.
-    keys: BTreeMap<Box<OrderingKey>, usize>,
+    pub(crate) keys: BTreeMap<Box<OrderingKey>, usize>,
+    /// Whether the change locks its keys.
+    pub(crate) is_locking: bool,
+    /// The keys on which it was in trouble when it was last looked at.
+    pub(crate) troubles: BTreeMap<OrderingKey, Trouble>,
+    /// When that was, if another process drives it.
+    pub(crate) polled_at: Timestamp,
 }
 
 /// The per-key queues of operations.
@@ -86,7 +92,7 @@ impl KeyOrder {
     }
 
     /// Appends a change that the journal has listed, unless it has its places.
-    pub(crate) fn append(&mut self, change: &Change, keys: Vec<OrderingKey>) {
+    pub(crate) fn append(&mut self, change: &Change, keys: Vec<OrderingKey>, is_locking: bool) {
         if keys.is_empty() || self.places.contains_key(change) {
             return;
         }
@@ -94,7 +100,7 @@ impl KeyOrder {
             self.queues.enter(key, change.clone());
         }
         let keys = keys.into_iter().map(|key| (Box::new(key), 0)).collect();
-        self.places.insert(change.clone(), Places { slot: None, keys });
+        self.places.insert(change.clone(), Places { keys, is_locking, ..Places::default() });
     }
 
     /// Gives a coordination the places of its change, or else the last ones. `is_confirmed` says
@@ -120,7 +126,9 @@ impl KeyOrder {
             }
         }
         core.waits.clear(change.1.as_str());
-        self.places.insert(change.clone(), Places { slot: Some(slot), keys: own });
+        let is_locking = !entry.machine.locks().is_empty();
+        let places = Places { slot: Some(slot), keys: own, is_locking, ..Places::default() };
+        self.places.insert(change.clone(), places);
         self.driven.insert(slot, change);
     }
 
@@ -138,7 +146,7 @@ impl KeyOrder {
         }
     }
 
-    fn await_journal(&mut self, core: &Core, key: &OrderingKey) {
+    pub(crate) fn await_journal(&mut self, core: &Core, key: &OrderingKey) {
         if self.awaited.insert(key.clone()) {
             self.reads.poll_soon(core);
         }

@@ -14,7 +14,7 @@ use crate::journal::{JournalError, OpenCoordination, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 use crate::participants::SUBCLASS_IDENTITY;
-use crate::protocol::key_order::OrderingKey;
+use crate::protocol::key_order::{OrderingKey, Trouble, troubles};
 use crate::protocol::retry::Backoff;
 
 use super::key_queues::{Change, change_of};
@@ -33,8 +33,14 @@ const POLLED_MAX: usize = 8;
 const UNPOLLED_MAX: usize = 256;
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A change's epoch and unsettled keys.
-type Progress = (u32, Vec<OrderingKey>);
+/// What the journal says about a change.
+struct Progress {
+    epoch: u32,
+    /// Its unsettled keys.
+    keys: Vec<OrderingKey>,
+    is_locking: bool,
+    troubles: BTreeMap<OrderingKey, Trouble>,
+}
 
 /// The state of the reads and polls.
 #[derive(Default)]
@@ -63,6 +69,10 @@ impl KeyReads {
 
     pub(crate) fn place_later(&mut self, core: &Core, slot: SlotKey, id: &CoordinationId) {
         self.unplaced.push((slot, id.clone()));
+        self.read_soon(core);
+    }
+
+    pub(crate) fn read_soon(&mut self, core: &Core) {
         if !std::mem::replace(&mut self.is_reading, true) {
             // The rest of this batch of messages shares the read.
             core.post_work(|state, core| state.key_order.reads.read(core));
@@ -130,7 +140,13 @@ impl Core {
             let both = recorded.zip(store.created_at());
             both.is_none_or(|(it, own)| it == own || [it, own].contains(&SUBCLASS_IDENTITY))
         });
-        ((stored.created_at, stored.request.id.clone()), (stored.epoch, keys))
+        let progress = Progress {
+            epoch: stored.epoch,
+            keys,
+            is_locking: !stored.locks.is_empty(),
+            troubles: troubles(&stored.request, &stored.steps),
+        };
+        ((stored.created_at, stored.request.id.clone()), progress)
     }
 }
 
@@ -144,8 +160,8 @@ impl EngineState {
         count: usize,
     ) {
         let (order, mut epochs) = (&mut self.key_order, BTreeMap::new());
-        for (change, (epoch, keys)) in changes {
-            order.append(&change, keys);
+        for (change, Progress { epoch, keys, is_locking, .. }) in changes {
+            order.append(&change, keys, is_locking);
             epochs.insert(change, epoch);
         }
         for (index, (slot, id)) in std::mem::take(&mut order.reads.unplaced).into_iter().enumerate()
@@ -231,7 +247,7 @@ impl EngineState {
         for change in asked {
             // A change that the journal lacks has finished, and was removed.
             let (epoch, keys) =
-                found.get(change).map_or((u32::MAX, &[][..]), |it| (it.0, &it.1[..]));
+                found.get(change).map_or((u32::MAX, &[][..]), |it| (it.epoch, &it.keys[..]));
             if let Some(slot) = self.key_order.places.get(change).and_then(|it| it.slot)
                 && self.is_replaced(slot, epoch)
             {
@@ -240,13 +256,21 @@ impl EngineState {
             if self.key_order.settle(change, keys) {
                 self.key_order.reads.fruitless_polls = 0;
             }
+            if let Some(progress) = found.get(change) {
+                self.note_foreign_troubles(core, change, &progress.troubles);
+            }
         }
         let order = &mut self.key_order;
         for key in std::mem::take(&mut order.awaited) {
             let is_own = |it: &&Change| order.places.get(*it).is_some_and(|it| it.slot.is_some());
             let first = order.queues.tickets(&key).next().cloned();
             let own = order.queues.tickets(&key).find(is_own).cloned();
-            let Some((first, (_, own))) = first.zip(own) else { continue };
+            let Some(first) = first else { continue };
+            let Some((_, own)) = own else {
+                // A request for the key's lock wants to know the first change that is still open.
+                order.awaited.extend((!asked.contains(&first)).then_some(key));
+                continue;
+            };
             if let Some(turn) = order.first_turn(&key).filter(|_| asked.contains(&first)) {
                 core.waits.clear(own.as_str());
                 order.start(core, turn);

@@ -10,6 +10,7 @@ use crate::journal::{OpenCoordination, Unrecorded};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::REVERSIBLE_PIVOT_KEY;
 use crate::model::operation::Operation;
+use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
 use crate::participants::workflows::WorkflowWorker;
@@ -17,7 +18,7 @@ use crate::participants::workflows::WorkflowWorker;
 use crate::protocol::choreography::{self, Choreography, Route};
 use crate::protocol::event_sourcing::EventSourcing;
 use crate::protocol::eventual::{self, Eventual};
-use crate::protocol::lock_plan::PlannedLock;
+use crate::protocol::lock_plan::{PlannedLock, recorded_locks};
 use crate::protocol::retry::Backoff;
 use crate::protocol::saga::{self, Saga};
 use crate::protocol::two_phase::{self, ParticipantPlan, TwoPhase};
@@ -124,8 +125,13 @@ impl Core {
         if self.ports.options.lacks_consensus && may_have_proposed(open) {
             return Err(invalid(operator::Rejection::ConsensusDecides));
         }
-        let assignment = self.assignment(request, open.owner.clone(), open.epoch);
+        let mut assignment = self.assignment(request, open.owner.clone(), open.epoch);
         let records = &open.records;
+        if let Some((_, Record::Begin { locks: tokens, .. })) = records.first()
+            && !assignment.locks.is_empty()
+        {
+            assignment.locks = recorded_locks(request, tokens.len()).into();
+        }
         Ok(match request.kind {
             _ if request.is_workflow_run() => self
                 .run_machine(assignment, |it, settings, seed| {
@@ -203,13 +209,13 @@ impl Core {
         Assignment { request: Arc::clone(request), owner, epoch, locks }
     }
 
-    /// The locks that a coordination of this type holds until it finishes.
+    /// The locks that a coordination of this type acquires before it begins.
     pub(crate) fn planned_locks(&self, request: &CoordinationRequest) -> Arc<[PlannedLock]> {
         match request.kind {
-            CoordinationType::TwoPhaseCommit | CoordinationType::SagaOrchestration => {
-                self.locks_of(request)
+            CoordinationType::SagaChoreography | CoordinationType::EventSourcing => {
+                Arc::clone(&self.no_locks)
             }
-            _ => Arc::clone(&self.no_locks),
+            _ => self.locks_of(request),
         }
     }
 
@@ -325,6 +331,7 @@ impl Core {
     fn eventual_plan(&self, request: &CoordinationRequest) -> Result<eventual::Plan, Refusal> {
         Ok(eventual::Plan {
             steps: eventual::check(request).map_err(invalid)?,
+            lock_timeout: self.ports.options.lock_answer_timeout(),
             step_timeout: self.ports.options.commit_timeout,
             backoff: self.ports.options.backoff(seed_of(&request.id)),
         })

@@ -347,7 +347,11 @@ pub(super) fn hop_request(
         stores: vec![hop.store.clone()],
         operations: vec![operation],
         timeout: saga.timeout,
-        consistency: if is_compensation { ConsistencyLevel::Session } else { saga.consistency },
+        // The slip continues only once the compensation has finished.
+        consistency: match saga.consistency {
+            ConsistencyLevel::Eventual if is_compensation => ConsistencyLevel::Session,
+            level => level,
+        },
         metadata: Value::Map(metadata),
         root: Some(saga.id.clone()),
     })

@@ -5,12 +5,14 @@
 //! not listed. Invariant: the list is derived from the begin records, using the same lock plan as
 //! the engine.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::journal::{HistoryFilter, Journal, StoredCoordination};
 use crate::model::lock::{LockId, LockInfo, RequesterId};
-use crate::protocol::lock_plan::locks_of;
+use crate::protocol::lock_plan::recorded_locks;
 
+use super::step_locks::locks_of_open;
 use crate::engine::error::EngineError;
 use crate::engine::operator::offline::query;
 
@@ -42,8 +44,11 @@ fn locks_held_by(stored: &StoredCoordination) -> Vec<LockInfo> {
     if stored.completed_at.is_some() {
         return Vec::new();
     }
-    let planned = locks_of(&stored.request);
+    let planned = recorded_locks(&stored.request, stored.locks.len());
+    let kept = locks_of_open(stored, &BTreeSet::new());
+    let is_kept = |resource| kept.contains(&resource);
     let held = planned.into_iter().zip(&stored.locks);
+    let held = held.filter(|(lock, _)| is_kept((lock.resource.clone(), lock.mode)));
     held.map(|(lock, token)| LockInfo {
         lock_id: Some(LockId::new(&lock.resource, lock.mode, *token)),
         resource: lock.resource,

@@ -13,7 +13,7 @@
 //!
 //! A coordination that requires manual action keeps its locks. One whose locks are denied keeps the
 //! age of its first attempt for victim selection. A replaced process keeps its locks until the
-//! journal has the end record.
+//! journal has the end record. `step_locks` has the exceptions, for deliveries and late keys.
 //!
 //! Only shared lock managers pass fencing tokens to stores, because a single process's tokens mean
 //! nothing to a store that outlives it.
@@ -44,6 +44,7 @@ use crate::protocol::token_floor::fence_against_floor;
 use crate::protocol::{Effect, Input};
 
 use super::blocks::Ticket;
+use super::step_locks::StepLocks;
 use crate::engine::Found;
 use crate::engine::admission::intake::{refuse, respond_from_journal};
 use crate::engine::admission::permits::Permit;
@@ -88,8 +89,20 @@ pub(crate) struct HeldLocks {
     pub(crate) ticket: Option<Box<Ticket>>,
     /// The locks that were lost before the manager's response arrived, with the reasons.
     lost_early: Vec<(LockId, String)>,
+    /// Set if the locks of its calls differ from those that it begins with.
+    pub(crate) steps: Option<Box<StepLocks>>,
+    /// The error to report for a request that was cancelled because of a failing change.
+    pub(crate) behind_failing: Option<Box<LockError>>,
     /// Why a new coordination did not get its locks.
     error: Option<Box<LockError>>,
+}
+
+impl HeldLocks {
+    /// Replaces the error of a request that was cancelled because of a failing change.
+    pub(crate) fn explained<T>(&mut self, result: Result<T, LockError>) -> Result<T, LockError> {
+        let cause = self.behind_failing.take();
+        result.map_err(|error| cause.map_or(error, |it| *it))
+    }
 }
 
 /// The first start times of rejected coordinations. A retry keeps its original age, so that the
@@ -219,8 +232,10 @@ impl EngineState {
             ..core.lock_request(id, lock)
         };
         let (asked, is_resumed) = (entry.machine.request(), entry.locks.is_resumed);
-        let is_needed =
-            |lock: &&PlannedLock| is_resumed || !asked.is_held_by_caller(lock.resource.as_str());
+        let is_needed = |lock: &&PlannedLock| {
+            let is_lent = entry.origin.lenders.contains_key(&lock.resource);
+            is_resumed || !is_lent && !asked.is_held_by_caller(lock.resource.as_str())
+        };
         let requests = locks.iter().filter(is_needed).map(request).collect();
         let (stopwatch, count) = (core.stopwatch(entry.machine.request()), locks.len());
         let (this, weak_manager) = (core.this.clone(), Arc::downgrade(manager));
@@ -234,12 +249,9 @@ impl EngineState {
             }
         });
         failpoint::hit("before_take", "locks");
-        let wait =
-            manager.acquire_on_terms(requests, Terms { under: Vec::new(), extension }, reply);
-        entry.locks.wait = Some(wait);
-        if entry.locks.is_resumed {
-            self.resumed_waits.push(key);
-        }
+        let terms = Terms { under: Vec::new(), extension, skips_custom: is_resumed };
+        entry.locks.wait = Some(manager.acquire_on_terms(requests, terms, reply));
+        if is_resumed { &mut self.resumed_waits } else { &mut self.lock_waits }.push(key);
     }
 
     /// Lets resumed coordinations proceed if their locks are held by a parked coordination. Both
@@ -295,7 +307,7 @@ impl EngineState {
             // The server keeps a lost lock as an orphan.
             core.release_if_over(entry.id());
         }
-        let result = result.and_then(|mut grants| {
+        let result = entry.locks.explained(result).and_then(|mut grants| {
             let is_granted =
                 |(id, _): &&(LockId, String)| grants.iter().any(|it| it.lock_id == *id);
             let Some((lock_id, reason)) = lost_early.iter().find(is_granted).cloned() else {
@@ -309,6 +321,9 @@ impl EngineState {
             Ok(grants) => {
                 failpoint::hit("after_take", "locks");
                 let tokens = tokens_of(entry.machine.locks(), &grants);
+                if let Some(steps) = &mut entry.locks.steps {
+                    steps.note_held(&grants);
+                }
                 let guards = std::mem::replace(&mut entry.locks.grants, grants);
                 entry.locks.grants.extend(guards);
                 if self.declines_locks(core, key) {
@@ -373,10 +388,12 @@ impl EngineState {
             // The first locks of a request are held while it waits for the others.
             entry.locks.lost_early.push((lock_id.clone(), reason.to_owned()));
         }
-        let count = entry.locks.grants.len();
-        entry.locks.grants.retain(|grant| grant.lock_id != *lock_id);
-        if entry.locks.grants.len() < count {
+        if let Some(at) = entry.locks.grants.iter().position(|grant| grant.lock_id == *lock_id) {
+            let grant = entry.locks.grants.remove(at);
             entry.locks.has_lost = true;
+            if let Some(steps) = &mut entry.locks.steps {
+                steps.note_lost(&grant);
+            }
             if is_guard(lock_id.as_str()) {
                 // The manager keeps it, so the next holder still waits.
                 return;
@@ -387,6 +404,10 @@ impl EngineState {
             if entry.locks.granted.is_some() {
                 let message = format!("a lock was lost while waiting in the queue: {message}");
                 return self.abort_queued(core, key, LOCKS_UNAVAILABLE, message);
+            }
+            if entry.is_delivery() {
+                // It is decided, and its next call acquires the lock again.
+                return;
             }
             let withheld = entry.withhold_calls(&message);
             self.step(core, key, Input::LockLost { message });
@@ -467,6 +488,7 @@ impl EngineState {
         if let (Some(wait), Some(manager)) = (entry.locks.wait.take(), &core.ports.locks) {
             manager.cancel(wait);
         }
+        entry.release_keys_of_delivery(core);
         let grants = std::mem::take(&mut entry.locks.grants);
         self.followers.keep_locks(entry.id(), grants);
     }
@@ -477,6 +499,7 @@ impl EngineState {
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
+        entry.release_keys_of_delivery(core);
         let has_superseded = |grant: &Grant| manager.has_superseded(&grant.lock_id);
         if manager.is_shared() || entry.locks.grants.iter().any(has_superseded) {
             let grants = std::mem::take(&mut entry.locks.grants);
@@ -491,6 +514,7 @@ impl EngineState {
         for wait in self.table.entries().filter_map(|entry| entry.locks.wait) {
             manager.cancel(wait);
         }
+        self.table.entries().for_each(|entry| entry.end_step_locks(core));
         if !manager.is_shared() {
             return;
         }
@@ -574,7 +598,7 @@ impl Core {
     /// The fencing tokens that a store receives with a call. A manager that is not shared restarts
     /// its token sequence, so stores must not remember its tokens.
     pub(crate) fn fences(&self, entry: &Entry, participant: usize) -> Arc<[Fence]> {
-        let Some(manager) = self.ports.locks.as_ref().filter(|manager| manager.is_shared()) else {
+        let Some(manager) = self.ports.locks.as_ref().filter(|manager| manager.has_fences()) else {
             return Arc::default();
         };
         let planned = entry.machine.locks().iter().filter(|lock| lock.participant == participant);

@@ -5,25 +5,29 @@
 //! coordinations that have finished or never started, because those have nothing to deliver. If the
 //! lock table itself is lost, the journal determines which locks the open coordinations hold.
 //! Invariant: a left-behind lock is released only after the journal has confirmed that its
-//! coordination is not open.
+//! coordination is not open, or by the process that drives it.
 //!
 //! A repeated request is the same requester, so in a cluster its locks replace the orphaned ones;
 //! if its begin finds the coordination open, it keeps them until the end record. If no survivor has
 //! all stores, or the adopter dies, the locks stay.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::reply::Reply;
+use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::JournalError;
+use crate::journal::{JournalError, StoredCoordination};
 use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
+use crate::model::request::CoordinationType::EventualConsistency;
+use crate::protocol::key_order::{Trouble, troubles};
 use crate::protocol::lock_block::{guards_in, is_ticket};
+use crate::protocol::lock_plan::PlannedLock;
 
 use super::locking::release_grants;
+use super::step_locks::{Lock, locks_of_open};
 use crate::engine::Found;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
@@ -75,8 +79,9 @@ impl EngineState {
         let first = self.left_behind.next;
         self.left_behind.next = if ids.is_empty() { 0 } else { (first + count) % ids.len() };
         for id in ids.iter().cycle().skip(first).take(count) {
-            if self.table.slot_of(id).is_none() {
-                core.release_if_over(id);
+            match self.table.slot_of(id) {
+                None => core.release_if_over(id),
+                Some(key) => self.replace_orphans(core, key),
             }
         }
     }
@@ -126,31 +131,41 @@ impl Core {
     /// Reports the locks of all open coordinations in the journal to the lock manager, regardless
     /// of owner.
     pub(crate) fn restore_locks(&self) {
-        let reply =
-            self.reply(|core, open: Result<Vec<Arc<CoordinationRequest>>, JournalError>| {
-                let Some(manager) = &core.ports.locks else { return };
-                match open {
-                    Ok(open) => {
-                        manager.restore(open.iter().flat_map(|it| core.held_by(it)).collect());
-                    }
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot read the locks of open coordinations yet");
-                        core.after(RETRY_WAIT, |core| {
-                            core.post_work(|_, core| core.restore_locks());
-                        });
-                    }
+        let Some(core) = self.this.upgrade() else { return };
+        self.ports.runtime.spawn_boxed(async move {
+            match (core.open_locks().await, &core.ports.locks) {
+                (Ok(held), Some(manager)) => manager.restore(held),
+                (Ok(_), None) => {}
+                (Err(error), _) => {
+                    tracing::debug!(%error, "cannot read the locks of open coordinations yet");
+                    core.after(RETRY_WAIT, Self::restore_locks);
                 }
-            });
-        self.ports.journal.open_requests(reply);
+            }
+        });
     }
 
-    fn held_by(&self, request: &Arc<CoordinationRequest>) -> Vec<OpenLock> {
-        let planned = self.planned_locks(request);
-        let guards = guards_in(request);
-        let locks = planned.iter().chain(&guards).map(|lock| OpenLock {
-            request: self.lock_request(&request.id, lock),
-            is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
-        });
-        locks.collect()
+    async fn open_locks(&self) -> Result<Vec<OpenLock>, JournalError> {
+        let journal = &self.ports.journal;
+        let open: Vec<Arc<CoordinationRequest>> = answer_of(|it| journal.open_requests(it)).await?;
+        let locking = open.iter().filter(|request| !self.planned_locks(request).is_empty());
+        let ids = locking.map(|request| request.id.clone()).collect();
+        let mut found: Vec<StoredCoordination> = answer_of(|it| journal.find_all(ids, it)).await?;
+        found.retain(|stored| stored.completed_at.is_none());
+        let deliveries = found.iter().filter(|it| it.request.kind == EventualConsistency);
+        let troubles = deliveries.flat_map(|it| troubles(&it.request, &it.steps));
+        let parked: BTreeSet<_> =
+            troubles.filter(|(_, it)| *it == Trouble::Parked).map(|(key, _)| key).collect();
+        let mut locks: HashMap<&CoordinationId, BTreeSet<Lock>> =
+            found.iter().map(|it| (&it.request.id, locks_of_open(it, &parked))).collect();
+        let mut held = Vec::new();
+        for request in &open {
+            let own = locks.remove(&request.id).into_iter().flatten();
+            let own = own.map(|(resource, mode)| PlannedLock { resource, mode, participant: 0 });
+            held.extend(own.chain(guards_in(request)).map(|lock| OpenLock {
+                request: self.lock_request(&request.id, &lock),
+                is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
+            }));
+        }
+        Ok(held)
     }
 }

@@ -107,7 +107,7 @@ async fn watch(core: Weak<Core>) {
         sleep(INTERVAL).await;
         let Some(core) = Core::running(&core) else { return };
         let Some(own) = core.own_record() else { return };
-        let is_due = own.is_default && !own.stores.is_empty()
+        let is_due = !own.stores.is_empty()
             || !own.lacks.is_empty()
             || round.is_multiple_of(QUIET_INTERVALS)
             || lock(&core.services.0).recorded != Some(own);

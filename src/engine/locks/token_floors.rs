@@ -29,7 +29,8 @@ type Failure = Box<dyn Error + Send + Sync>;
 impl crate::engine::Coordinator {
     /// Identifies the counter of the lock manager, once it has granted a lock.
     pub fn token_space(&self) -> Option<String> {
-        self.core.ports.locks.as_ref()?.token_space().map(|space| space.to_string())
+        let manager = self.core.ports.locks.as_ref().filter(|it| it.has_fences())?;
+        manager.token_space().map(|space| space.to_string())
     }
 }
 

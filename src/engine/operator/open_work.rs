@@ -74,9 +74,8 @@ fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause
     if is_unaccepted || entry.awaits_decision() {
         return Some(Cause::InDoubt);
     }
-    // Their begin record is the decision, and they take no locks. Skip the view, because there may
-    // be very many of them.
-    let is_begun = entry.pending_record.is_none() && machine.locks().is_empty();
+    // Their begin record is the decision. Skip the view, because there may be very many of them.
+    let is_begun = entry.pending_record.is_none();
     if is_begun && matches!(machine.request().kind, EventSourcing | EventualConsistency) {
         return Some(Cause::Undelivered);
     }

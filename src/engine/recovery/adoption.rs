@@ -60,6 +60,7 @@ impl EngineState {
             }
             self.resume_guards(core, key);
             self.step(core, key, Input::Resumed);
+            self.resume_step_locks(core, key);
             if self.is_closing && self.table.get(key).is_some_and(|it| it.machine.run().is_some()) {
                 self.step(core, key, Input::Run(RunInput::Closing));
             }
@@ -108,7 +109,8 @@ impl EngineState {
             tracing::info!(coordination = %open.id, epoch = open.epoch, "resumed");
         }
         entry.locks.is_resumed = true;
-        entry.locks.is_reacquiring = !entry.machine.locks().is_empty();
+        entry.locks.is_reacquiring = !entry.machine.locks().is_empty() && !entry.is_delivery();
+        entry.plan_step_locks();
         entry.store_identities.clone_from(stores);
         entry.is_foreign = core.is_of_other_stores(&entry);
         // A last resource or a cluster decides before the record is written.

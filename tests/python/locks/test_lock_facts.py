@@ -9,8 +9,7 @@ import time
 
 import pytest
 
-import ledger
-from unanimity import CoordinationService, LocalLockManager, LockTimeout, MemoryStore
+from unanimity import ConfigError, CoordinationService, LocalLockManager, LockTimeout, MemoryStore
 from unanimity._backends.locks.waits import wait_of
 
 # A search of the message would end the name early, and take 'other' for a blocker.
@@ -79,7 +78,7 @@ async def test_the_end_of_a_lease_is_logged_even_after_the_release(caplog):
 
 
 @pytest.mark.parametrize("has_tables", [False, True])
-async def test_a_role_without_the_lock_tables_gets_local_locks(postgres, caplog, has_tables):
+async def test_a_role_without_the_lock_tables_does_not_start(postgres, has_tables):
     database = postgres.create_database()
     async with CoordinationService({}, journal=postgres.dsn(database)) as service:
         await service.start()
@@ -92,7 +91,6 @@ async def test_a_role_without_the_lock_tables_gets_local_locks(postgres, caplog,
         + (f"REVOKE ALL ON {tables} FROM {role}" if has_tables else "DROP TABLE unanimity_schema"),
     )
     dsn = postgres.dsn(database).replace("postgres@", f"{role}@")
-    async with CoordinationService({"left": ledger.Ledger("left")}, journal=dsn) as service:
-        strong = ledger.request("t1", "left", consistency_level="strong")
-        assert (await service.coordinate_transaction(strong)).success
-    assert "are not isolated from those in other processes" in caplog.text
+    with pytest.raises(ConfigError, match=r"grant its role .* on distributed_locks"):
+        async with CoordinationService({}, journal=dsn):
+            pass

@@ -99,19 +99,23 @@ async def test_another_address_of_the_journals_own_locks_is_no_conflict(postgres
     assert "lock_manager=" not in caplog.text
 
 
-@pytest.mark.parametrize("second", ["postgres", None])
-async def test_explicit_and_local_managers_only_get_a_warning(
-    second, request, make_service, tmp_path, caplog
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("zookeeper", "postgres"), ("local", None), (None, "local"), ("local", "local")],
+)
+async def test_otherwise_the_later_of_two_managers_yields(
+    first, second, request, make_service, tmp_path
 ):
     stores = {"notes": FileStore(tmp_path / "notes")}
     async with (
-        make_manager("zookeeper" if second else "local", request) as locks,
-        make_manager("postgres", request) as others,
-        make_service(stores, lock_manager=locks),
-        make_service(stores, lock_manager=second and others) as service,
+        make_manager(first or "local", request) as locks,
+        make_manager(second or "local", request) as others,
+        make_service(stores, lock_manager=first and locks) as earlier,
+        make_service(stores, lock_manager=second and others) as later,
     ):
-        await put(service)
-    assert "do not see each other's locks" in caplog.text
+        with pytest.raises(InvalidRequest, match="do not see each other's locks"):
+            await put(later)
+        await put(earlier)
 
 
 HOLDER = """

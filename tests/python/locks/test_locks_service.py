@@ -228,18 +228,6 @@ def test_a_grant_of_a_users_manager_that_comes_too_late_is_given_back(
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("make", "count"), [(OwnLocks, 1), (LocalLockManager, 0)])
-def test_a_service_warns_that_a_custom_manager_does_not_keep_a_dead_processes_locks(
-    make_service: Make, ledgers: Ledgers, caplog: pytest.LogCaptureFixture, make: Any, count: int
-) -> None:
-    async def scenario() -> None:
-        async with make_service(ledgers, lock_manager=make()) as service:
-            assert (await service.coordinate_transaction(strong("t1"))).success
-
-    asyncio.run(scenario())
-    assert caplog.text.count("if this process dies") == count
-
-
 def test_a_manager_without_the_methods_is_refused_by_name(
     make_service: Make, ledgers: Ledgers
 ) -> None:

@@ -121,14 +121,13 @@ async def test_the_holder_and_the_tasks_that_it_starts_enter_and_upgrade(manager
     assert await manager.release_all(NAME) == 5
 
 
-async def test_the_lock_of_a_finished_task_is_entered_with_one_warning(managers):
+async def test_the_lock_of_a_finished_task_is_granted_to_no_other_caller(managers):
     manager, resource = managers[0], fresh()
     assert await asyncio.create_task(manager.acquire_lock(resource, X, NAME))
-    with pytest.warns(RuntimeWarning, match=f"requester_id '{NAME}'") as caught:
-        for _ in range(2):
-            assert await asyncio.create_task(try_lock(manager, resource, X, NAME))
-    assert len(caught) == 1
-    assert await manager.release_all(NAME) == 3
+    assert await asyncio.create_task(try_lock(manager, fresh(), X, NAME))
+    assert not await asyncio.create_task(try_lock(manager, resource, X, NAME))
+    assert not await try_lock(manager, resource, S, NAME)
+    assert await manager.release_all(NAME) == 2
 
 
 async def test_namesakes_are_in_a_deadlock_only_if_one_caller_closes_the_cycle(managers, callers):

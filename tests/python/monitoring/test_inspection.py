@@ -170,7 +170,7 @@ class Failing(Bare):
 def test_a_failed_release_keeps_no_other_lock(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         manager = Failing()
-        held = await acquire_locks(manager, [("a", LockType.SHARED), ("b", LockType.SHARED)], 1)
+        held = await acquire_locks([manager], [("a", LockType.SHARED), ("b", LockType.SHARED)], 1)
         held.release_soon()
         while len(manager.released) < 2:
             await asyncio.sleep(0)

@@ -298,10 +298,10 @@ async def test_blocks_lock_and_lend_the_same_names(service):
 @pytest.mark.parametrize(
     ("fields", "locked"),
     [
-        ({"key": "k", "resource": "r"}, {"a/r"}),
+        ({"key": "k", "resource": "r"}, {"a/k", "a/r"}),
         ({"key": "k", "resource": 7}, {"a/7", "a/k"}),
         ({"key": "k", "compensation": {"type": "undo", "key": 7}}, {"a/7", "a/k"}),
-        ({"resource": "r", "compensation": {"type": "undo", "key": 7}}, {"a/r"}),
+        ({"resource": "r", "compensation": {"type": "undo", "key": 7}}, {"a/7", "a/r"}),
         ({"key": None}, set()),
     ],
 )

@@ -249,5 +249,5 @@ async def test_a_custom_managers_rejection_gives_its_reason_and_leaves_no_lock(
 
     manager = Limited()
     with pytest.raises(LockTimeout, match=shown):
-        await acquire_locks(manager, [("b", LockType.SHARED), ("a", LockType.SHARED)], 1)
+        await acquire_locks([manager], [("b", LockType.SHARED), ("a", LockType.SHARED)], 1)
     await until(lambda: not manager.held["a"])

@@ -17,7 +17,6 @@ pub const RESULT_REFERENCE: &str = "$result";
 pub struct Keys<'a> {
     resource: Option<Cow<'a, str>>,
     key: Option<Cow<'a, str>>,
-    replaces_key: bool,
 }
 
 impl<'a> Keys<'a> {
@@ -28,11 +27,9 @@ impl<'a> Keys<'a> {
 
     /// Reads the values of the two fields.
     pub fn from_fields(resource: Option<&'a Value>, key: Option<&'a Value>) -> Self {
-        // Earlier releases locked the key if the resource was not a string.
-        let replaces_key = resource.is_some_and(|it| it.plain().as_text().is_some());
         let (resource, key) = (resource.and_then(key_text), key.and_then(key_text));
         let key = key.filter(|key| resource.as_ref() != Some(key));
-        Self { resource, key, replaces_key }
+        Self { resource, key }
     }
 
     /// Whether the operation names no key.
@@ -40,17 +37,7 @@ impl<'a> Keys<'a> {
         self.resource.is_none() && self.key.is_none()
     }
 
-    /// Whether the lock of the resource stands for those of the keys.
-    pub fn replaces_key(&self) -> bool {
-        self.replaces_key
-    }
-
-    /// The names that a strong coordination locks.
-    pub fn locked(self) -> impl Iterator<Item = Cow<'a, str>> {
-        self.resource.into_iter().chain(self.key.filter(|_| !self.replaces_key))
-    }
-
-    /// The names under which the change is listed and ordered.
+    /// The names under which the change is locked, listed and ordered.
     pub fn names(self) -> impl Iterator<Item = Cow<'a, str>> {
         self.resource.into_iter().chain(self.key)
     }
@@ -148,15 +135,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_resource_that_is_text_replaces_the_lock_of_the_key() {
-        for (resource, locked, names) in [
-            (Value::from("r"), vec!["r"], vec!["r", "k"]),
-            (Value::from("k"), vec!["k"], vec!["k"]),
-            (Value::Int(7), vec!["7", "k"], vec!["7", "k"]),
-            (Value::Null, vec!["k"], vec!["k"]),
+    fn a_resource_is_named_next_to_the_key() {
+        for (resource, names) in [
+            (Value::from("r"), vec!["r", "k"]),
+            (Value::from("k"), vec!["k"]),
+            (Value::Int(7), vec!["7", "k"]),
+            (Value::Null, vec!["k"]),
         ] {
             let body = map(&[("key", "k".into()), ("resource", resource)]);
-            assert_eq!(Keys::of(&body).locked().collect::<Vec<_>>(), locked);
             assert_eq!(Keys::of(&body).names().collect::<Vec<_>>(), names);
         }
     }

@@ -236,7 +236,8 @@ impl CoordinationRequest {
             "the number of operations"
         } else if let Some(index) = pairs.position(|(one, two)| !one.is_same_work(&two)) {
             return Some(format!("operations[{index}]"));
-        } else if self.consistency != other.consistency {
+        } else if self.consistency != other.consistency && self.root.is_none() {
+            // A hop's level follows from its saga. Up to 0.5.0, a compensation had "session".
             "consistency_level"
         } else if !is_equal_ignoring_keys(&self.metadata, &other.metadata, is_internal_key) {
             "metadata"

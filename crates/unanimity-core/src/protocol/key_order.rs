@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::ids::StoreName;
 use crate::model::operation::Operation;
+use crate::model::request::CoordinationRequest;
+use crate::model::step::{StepState, StepSummary};
 
 /// Operations with the same key are delivered in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,6 +33,33 @@ impl OrderingKey {
         let names = keys.names().map(|name| Some(name.into_owned())).chain(keyless);
         names.map(|key| Self { store: operation.store.clone(), key })
     }
+}
+
+/// Why the queue of a key does not move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    /// An operation is being retried after this error.
+    Failing(String),
+    /// An operation waits for an operator.
+    Parked,
+}
+
+/// The keys on which the operations of a coordination are in trouble.
+pub fn troubles(
+    request: &CoordinationRequest,
+    steps: &[StepSummary],
+) -> BTreeMap<OrderingKey, Trouble> {
+    let mut found = BTreeMap::new();
+    for (operation, step) in request.operations.iter().zip(steps) {
+        let trouble = match (step.state, &step.note) {
+            (StepState::Parked, _) => Trouble::Parked,
+            (StepState::Pending | StepState::Executing, Some(it)) => Trouble::Failing(it.clone()),
+            _ => continue,
+        };
+        let keys = OrderingKey::of(operation).filter(|it| it.key.is_some());
+        found.extend(keys.map(|key| (key, trouble.clone())));
+    }
+    found
 }
 
 /// The maximum number of coordinations that run keyless operations concurrently on one store.
@@ -93,6 +122,12 @@ impl<T: Clone + Eq> KeyQueues<T> {
     /// The tickets in a key's queue, in order.
     pub fn tickets(&self, key: &OrderingKey) -> impl Iterator<Item = &T> {
         self.queues.get(key).into_iter().flatten()
+    }
+
+    /// The keys of a store that have a queue, in order.
+    pub fn keys_in(&self, store: &StoreName) -> impl Iterator<Item = &OrderingKey> {
+        let first = OrderingKey { store: store.clone(), key: None };
+        self.queues.range(first..).map(|(key, _)| key).take_while(move |key| key.store == *store)
     }
 
     /// The number of keys that have a queue.

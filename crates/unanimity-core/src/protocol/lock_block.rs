@@ -18,11 +18,12 @@
 //! ticket has been revoked. The journal never gets a lock's name, which may identify a person.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::key::Keys;
-use crate::model::lock::{LockId, LockMode, ResourceId};
+use crate::model::lock::{LockId, LockMode, RequesterId, ResourceId};
 use crate::model::notes::{HELD_LOCKS_KEY, WORKFLOWS_STORE};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
@@ -113,6 +114,10 @@ pub struct Origin {
     pub locks: Vec<LockId>,
     /// The locks under which its transaction has read. They must last until it has its own.
     pub read_locks: Vec<LockId>,
+    /// The locks that its caller holds, each with the name under which it can join that lock.
+    pub lenders: BTreeMap<ResourceId, RequesterId>,
+    /// The coordination whose step has submitted it.
+    pub parent: Option<CoordinationId>,
     /// Why it must not begin, if the caller has asked another lock manager about a lock.
     pub problem: Option<String>,
     /// Whether a projection is waiting for it, so that it must not wait for projections.
@@ -141,7 +146,15 @@ impl Origin {
             let ids = note.get(field).and_then(Value::as_list).unwrap_or_default();
             ids.iter().filter_map(Value::as_text).map(LockId::from_text).collect()
         };
+        let lender = |pair: &Value| {
+            let [resource, name] = pair.as_list()? else { return None };
+            ResourceId::new(resource.as_text()?).ok().zip(RequesterId::new(name.as_text()?).ok())
+        };
+        let lenders = note.get("lenders").and_then(Value::as_list).unwrap_or_default();
+        let parent = note.get("parent").and_then(Value::as_text);
         Self {
+            lenders: lenders.iter().filter_map(lender).collect(),
+            parent: parent.and_then(|id| CoordinationId::new(id).ok()),
             locks: ids("locks"),
             read_locks: ids("read_locks"),
             problem: note.get("problem").and_then(Value::as_text).map(str::to_owned),

@@ -6,6 +6,11 @@
 //! on its store. A keyless operation therefore conflicts only with coordinations that lock the
 //! entire store.
 //!
+//! A *change*, which is an application's eventual request, locks its keys in the exclusive intent
+//! mode instead. That excludes transactions and lock blocks, but neither other changes, which
+//! `key_order` orders, nor consistent reads. Its intent on a store is split for the same reason
+//! ([`changes_of`]). Its keyless operations lock nothing.
+//!
 //! Invariants: a given request always yields the same locks in the same order, so recovery acquires
 //! the same ones. Each resource has at most one intent lock and at most one other lock.
 
@@ -16,6 +21,10 @@ use crate::model::key::Keys;
 use crate::model::lock::{LockMode, ResourceId};
 use crate::model::operation::Operation;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
+use crate::model::value::Value;
+
+/// Begins the name of [`changes_of`].
+pub const CHANGES_PREFIX: &str = "unanimity.changes.";
 
 /// One lock that a coordination needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,32 +37,47 @@ pub struct PlannedLock {
     pub participant: usize,
 }
 
+/// Whether a request is a change. A choreographed compensation has the same type, but is a step.
+pub fn is_change(request: &CoordinationRequest) -> bool {
+    request.kind == CoordinationType::EventualConsistency && request.root.is_none()
+}
+
+/// The resource on which changes take the exclusive intent. A shared block on the store locks it,
+/// and a consistent read of the store does not.
+pub fn changes_of(store: &StoreName) -> ResourceId {
+    ResourceId::new(&format!("{CHANGES_PREFIX}{store}")).expect("the name is short")
+}
+
 /// The locks for a request. Empty if the request is not strong or does nothing.
 pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
+    plan(request, &request.operations)
+}
+
+/// The locks for some of a request's operations, and for what its caller has read.
+pub fn plan<'a>(
+    request: &CoordinationRequest,
+    operations: impl IntoIterator<Item = &'a Operation>,
+) -> Vec<PlannedLock> {
     if request.consistency != ConsistencyLevel::Strong {
         return Vec::new();
     }
-    let mut planned = Vec::with_capacity(2 * request.operations.len());
-    let mut add = |store: &StoreName, key: Option<&str>, is_shared: bool| {
-        let mode = match (key, is_shared) {
-            (None, true) => LockMode::IntentShared,
-            (None, false) => LockMode::IntentExclusive,
-            (Some(_), true) => LockMode::Shared,
-            (Some(_), false) => LockMode::Exclusive,
-        };
+    let operations = operations.into_iter();
+    let mut planned = Vec::with_capacity(2 * operations.size_hint().0);
+    let mut add = |store: &StoreName, resource, mode| {
         // A store that was only read is never called and receives no token.
         let participant = request.stores.iter().position(|it| it == store).unwrap_or(usize::MAX);
-        let resource = key.map_or_else(|| store.into(), |key| ResourceId::of_key(store, key));
         planned.push(PlannedLock { resource, mode, participant });
     };
-    for operation in &request.operations {
-        for_each_lock(request.kind, operation, |key, is_shared| {
-            add(&operation.store, key, is_shared);
-        });
+    let kind =
+        if request.root.is_some() { CoordinationType::SagaChoreography } else { request.kind };
+    for operation in operations {
+        for_each_lock(kind, operation, |resource, mode| add(&operation.store, resource, mode));
     }
-    for (store, key, is_shared) in request.read_locks() {
-        add(&store, None, is_shared);
-        add(&store, Some(key), is_shared);
+    // The begin record of a change is its decision, and the caller holds these locks until then.
+    for (store, key, is_shared) in request.read_locks().filter(|_| !is_change(request)) {
+        let (intent, mode) = modes(is_shared);
+        add(&store, (&store).into(), intent);
+        add(&store, ResourceId::of_key(&store, key), mode);
     }
     // Sort the strongest lock of each kind first, so that deduplication keeps it.
     planned.sort_by(|a, b| (&a.resource, Reverse(a.mode)).cmp(&(&b.resource, Reverse(b.mode))));
@@ -63,19 +87,74 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
     planned
 }
 
-/// Calls `add(key, is_shared)` for each lock of an operation. No key stands for its store.
+/// The locks with which a request has begun, given the number of tokens in its begin record. Up to
+/// 0.5.0, a change had none, and a `resource` that is text stood for the keys of its operation.
+pub fn recorded_locks(request: &CoordinationRequest, tokens: usize) -> Vec<PlannedLock> {
+    let planned = locks_of(request);
+    if planned.len() == tokens {
+        return planned;
+    }
+    if request.kind == CoordinationType::EventualConsistency {
+        return Vec::new();
+    }
+    let without_replaced_keys = |operation: &Operation| {
+        let mut operation = operation.clone();
+        remove_replaced_keys(&mut operation.body);
+        operation
+    };
+    plan(request, &request.operations.iter().map(without_replaced_keys).collect::<Vec<_>>())
+}
+
+fn remove_replaced_keys(body: &mut Value) {
+    let is_replaced = body.entry("resource").is_some_and(|it| it.plain().as_text().is_some());
+    let Value::Map(entries) = body else { return };
+    entries.retain(|(name, _)| !is_replaced || name != "key" && name != "compensation");
+    if let Some((_, compensation)) = entries.iter_mut().find(|(name, _)| name == "compensation") {
+        remove_replaced_keys(compensation);
+    }
+}
+
+/// The modes on a store and on its key.
+fn modes(is_shared: bool) -> (LockMode, LockMode) {
+    if is_shared {
+        (LockMode::IntentShared, LockMode::Shared)
+    } else {
+        (LockMode::IntentExclusive, LockMode::Exclusive)
+    }
+}
+
+/// Calls `add` for each lock of an operation in a strong request of this type.
 pub fn for_each_lock(
     kind: CoordinationType,
     operation: &Operation,
-    mut add: impl FnMut(Option<&str>, bool),
+    mut add: impl FnMut(ResourceId, LockMode),
 ) {
-    let (keys, is_shared) = (operation.keys(), operation.is_read());
-    let is_covered = !kind.is_saga() || keys.replaces_key();
-    add(None, is_shared);
-    keys.locked().for_each(|key| add(Some(&key), is_shared));
-    if !is_covered && let Some(compensation) = operation.body.get("compensation") {
-        Keys::of(compensation).locked().for_each(|key| add(Some(&key), is_shared));
+    let (store, keys) = (&operation.store, operation.keys());
+    let (mut intent, mut mode) = modes(operation.is_read());
+    if kind == CoordinationType::EventualConsistency {
+        if keys.is_empty() {
+            return;
+        }
+        (intent, mode) = (LockMode::IntentShared, LockMode::IntentExclusive);
+        add(changes_of(store), mode);
     }
+    add(store.into(), intent);
+    let compensation = kind.is_saga().then(|| operation.body.get("compensation")).flatten();
+    let undone = compensation.map(Keys::of).unwrap_or_default();
+    for key in keys.names().chain(undone.names()) {
+        add(ResourceId::of_key(store, &key), mode);
+    }
+}
+
+/// The fields that name the keys of a saga's step and of its compensation.
+pub fn key_fields(operation: &Operation) -> impl Iterator<Item = &Value> {
+    let bodies = [Some(&operation.body), operation.body.get("compensation")].into_iter().flatten();
+    bodies.flat_map(|body| [body.entry("resource"), body.entry("key")]).flatten()
+}
+
+/// The lock of a *late key*, which only the result of an earlier step reveals.
+pub fn late_lock(operation: &Operation, key: &str) -> (ResourceId, LockMode) {
+    (ResourceId::of_key(&operation.store, key), modes(operation.is_read()).1)
 }
 
 #[cfg(test)]
@@ -83,7 +162,7 @@ mod tests {
     use super::*;
     use crate::model::notes::READ_LOCKS_KEY;
     use crate::model::request::RequestParts;
-    use crate::model::value::{Text, Value};
+    use crate::model::value::Text;
 
     fn operation(fields: &[(&str, &str)]) -> Value {
         let fields = fields.iter().chain(&[("type", "put")]);
@@ -99,18 +178,55 @@ mod tests {
         operations: Vec<Value>,
         metadata: Vec<(Text, Value)>,
     ) -> Vec<String> {
+        shown(&locks_of(&request("two_phase_commit", consistency, operations, metadata)))
+    }
+
+    fn shown(locks: &[PlannedLock]) -> Vec<String> {
+        locks.iter().map(|it| format!("{} {} {}", it.participant, it.resource, it.mode)).collect()
+    }
+
+    fn request(
+        kind: &str,
+        consistency: &str,
+        operations: Vec<Value>,
+        metadata: Vec<(Text, Value)>,
+    ) -> CoordinationRequest {
         let request = CoordinationRequest::check(RequestParts {
             id: "c1".into(),
-            kind: "two_phase_commit".into(),
+            kind: kind.into(),
             stores: vec!["b".into(), "a".into(), "idle".into()],
             operations,
             timeout_seconds: 1.0,
             consistency: consistency.into(),
             metadata: Value::Map(metadata),
         });
-        let shown =
-            |lock: &PlannedLock| format!("{} {} {}", lock.participant, lock.resource, lock.mode);
-        locks_of(&request.unwrap()).iter().map(shown).collect()
+        request.unwrap()
+    }
+
+    #[test]
+    fn a_change_takes_intents_and_only_for_its_keys() {
+        let operations =
+            vec![operation(&[("store", "a"), ("key", "k")]), operation(&[("store", "b")])];
+        let change = request("eventual_consistency", "strong", operations, Vec::new());
+        let expected = [
+            "1 a intent_shared",
+            "1 a/k intent_exclusive",
+            "1 unanimity.changes.a intent_exclusive",
+        ];
+        assert_eq!(shown(&locks_of(&change)), expected);
+        assert_eq!(shown(&recorded_locks(&change, 3)), expected);
+        assert!(recorded_locks(&change, 0).is_empty());
+    }
+
+    #[test]
+    fn a_request_that_began_without_the_key_beside_its_resource_continues_without_it() {
+        let operations = vec![operation(&[("store", "a"), ("resource", "r"), ("key", "k")])];
+        let request = request("two_phase_commit", "strong", operations, Vec::new());
+        assert_eq!(recorded_locks(&request, 3), locks_of(&request));
+        assert_eq!(
+            shown(&recorded_locks(&request, 2)),
+            ["1 a intent_exclusive", "1 a/r exclusive"]
+        );
     }
 
     #[test]
@@ -123,6 +239,7 @@ mod tests {
         ];
         let expected = [
             "1 a intent_shared",
+            "1 a/k shared",
             "1 a/r shared",
             "0 b intent_exclusive",
             "0 b/j shared",

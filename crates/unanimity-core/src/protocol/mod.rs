@@ -39,6 +39,9 @@
 //! 8. A step that fails with [`ProtocolError`] leaves the machine unchanged.
 //! 9. Execute [`Effect::EnterTurns`] in the order in which the begin records became durable.
 //!    Resumed machines go before new ones, in that same order.
+//! 10. Make the call of an [`Effect::Execute`] only under the locks of its late keys. An eventual
+//!     machine needs the lock of a key only while its operations on that key can be delivered, so
+//!     release it otherwise, and acquire it again before the next call.
 //!
 //! [`Vote::Unknown`]: crate::model::outcome::Vote::Unknown
 //! [`Acknowledgement::Unknown`]: crate::model::outcome::Acknowledgement::Unknown

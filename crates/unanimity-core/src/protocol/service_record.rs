@@ -1,7 +1,7 @@
 //! What each live service records about its lock manager, and what follows if two records differ.
 //!
-//! Invariant: a service is stopped only if it has named no lock manager, and only for the stores
-//! that another service is known to protect with a different shared one.
+//! Invariant: of two services with different managers, exactly one stops, and only for the stores
+//! that they have in common.
 
 use std::collections::BTreeMap;
 
@@ -20,18 +20,21 @@ pub struct ServiceRecord {
     /// The host and the process id.
     #[serde(rename = "process")]
     pub name: String,
-    /// "journal", "postgres", "raft", "zookeeper", "local" or "python".
+    /// "journal", "postgres", "raft", "zookeeper" or "local".
     pub kind: String,
     /// The lock manager, for messages.
     pub label: String,
     /// Its server, without a password.
     pub address: Option<String>,
-    /// Its root node in ZooKeeper.
+    /// Its root node in ZooKeeper, or the identity of a local manager.
     pub root: Option<String>,
     /// The identity of its lock table, once it has connected. Addresses can have many spellings.
     pub space: Option<String>,
     /// Whether the program has named no lock manager.
     pub is_default: bool,
+    /// When the service started.
+    #[serde(default)]
+    pub started_at: Timestamp,
     /// The stores that other processes can have too, each with its creation time if it has one.
     pub stores: BTreeMap<StoreName, Option<Timestamp>>,
     /// The dependencies that it cannot reach (`stepping_aside`).
@@ -50,10 +53,9 @@ impl ServiceRecord {
 
     /// The stores for which this service must not use its locks while `other` is running.
     pub fn stores_protected_by(&self, other: &Self) -> Vec<&StoreName> {
-        // A manager that is written in Python may be local, or may wrap the journal's own.
-        let is_shared = |it: &Self| !matches!(it.kind.as_str(), "local" | "python");
-        let must_yield =
-            self.is_default && !other.is_default && is_shared(self) && is_shared(other);
+        // A shared manager that a program has named comes first, and otherwise the earlier one.
+        let rank = |it: &Self| (it.is_default || it.kind == "local", it.started_at);
+        let must_yield = (rank(self), &self.id) > (rank(other), &other.id);
         if !must_yield || !self.has_other_locks_than(other) {
             return Vec::new();
         }
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_format_1_stops_only_a_default_manager_on_the_same_store() {
+    fn the_default_or_else_the_later_manager_stops_on_a_common_store() {
         let stored = r#"{"format":1,"id":"1","process":"web:7","kind":"postgres","label":"x",
             "address":"postgresql://db/locks","root":null,"space":"1-2-3","is_default":false,
             "stores":{"files":5,"index":null}}"#;
@@ -99,8 +101,10 @@ mod tests {
         assert_eq!(protected(&[default, elsewhere]), 2);
         assert_eq!(protected(&[default, elsewhere, (":5", ":6")]), 1);
         assert_eq!(protected(&[default, ("//db", "//10.0.0.1")]), 0);
-        assert_eq!(protected(&[default, ("\"postgres\"", "\"local\"")]), 0);
+        assert_eq!(protected(&[default, ("\"postgres\"", "\"local\"")]), 2);
         assert_eq!(protected(&[default, ("1-2-3", "1-2")]), 0);
-        assert_eq!(protected(&[elsewhere]), 0);
+        let (later, earlier) = (r#""started_at":1,"root""#, r#""started_at":-1,"root""#);
+        assert_eq!(protected(&[elsewhere, ("\"root\"", later)]), 2);
+        assert_eq!(protected(&[elsewhere, ("\"root\"", earlier)]), 0);
     }
 }

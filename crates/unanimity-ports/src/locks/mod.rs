@@ -124,6 +124,9 @@ pub struct Terms {
     /// How long the wait may exceed its timeout, if it has been blocked by a process that has gone
     /// silent, and whose session must expire first.
     pub extension: Duration,
+    /// Whether the request must not wait for an application's own manager, which knows neither
+    /// orphaned locks nor those that a caller has lent.
+    pub skips_custom: bool,
 }
 
 /// The response to a request with [`Terms`].
@@ -144,9 +147,13 @@ impl AsRef<[Grant]> for Acquired {
 
 /// A lock manager. The module documentation lists the duties of an implementation.
 pub trait LockManager: Send + Sync {
-    /// Whether the locks are visible to other processes. If so, stores check fencing tokens to
-    /// distinguish stale holders from current ones.
+    /// Whether the locks are visible to other processes.
     fn is_shared(&self) -> bool;
+
+    /// Whether stores check its fencing tokens, to distinguish stale holders from current ones.
+    fn has_fences(&self) -> bool {
+        self.is_shared()
+    }
 
     /// Identifies the counter from which a shared manager draws the tokens of all resources. It is
     /// known by the time that a coordination's lock is granted, and has at most 100 characters.

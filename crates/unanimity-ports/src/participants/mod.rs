@@ -244,6 +244,17 @@ impl ExecuteCall {
     }
 }
 
+/// Whether a value refers to the result of another operation.
+pub fn has_reference(value: &Value) -> bool {
+    result_reference::has_any(value)
+}
+
+/// A key with its references resolved, unless one of them leads nowhere.
+pub fn resolved(value: &Value, results: &[(&str, &Value)]) -> Option<Value> {
+    let body = Value::Map(vec![("key".into(), value.clone())]);
+    result_reference::resolve_operation(&body, results).ok()?.entry("key").cloned()
+}
+
 /// Returns the error that a store would report for an operation regardless of its data. Operations
 /// that refer to earlier results cannot be checked yet, and are skipped.
 pub fn mistake_in(store: &dyn Participant, operation: &Operation) -> Option<String> {

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
-use unanimity::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
-};
+use unanimity::locks::{Deadlock, Grant, LockError, LockId, LockRequest, RequesterId};
 use unanimity::model::time::Timestamp;
 
 use super::convert;
@@ -86,49 +84,16 @@ fn refusal_of(
     let waited = now.since(started_at);
     // The interface reports all failures the same way, so use the elapsed time to recognize a
     // timeout.
-    if request.timeout.is_some_and(|timeout| waited >= timeout) {
+    let failing_change = text_of(answer, "_failing_change");
+    if failing_change.is_some() || request.timeout.is_some_and(|timeout| waited >= timeout) {
         return LockError::Timeout {
             resource: request.resource.clone(),
             mode: request.mode,
             waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
-            blockers: "other requesters".to_owned(),
+            blockers: failing_change.unwrap_or_else(|| "other requesters".to_owned()),
         };
     }
     unavailable(
         text_of(answer, "error_message").unwrap_or_else(|| "the lock was not granted".to_owned()),
     )
-}
-
-pub(super) fn infos_of(
-    answer: &Bound<'_, PyAny>,
-    resource: &ResourceId,
-) -> Result<Vec<LockInfo>, String> {
-    let bad = || unexpected(answer, "check_lock_status", "return a list of LockInfo");
-    let mut infos: Vec<LockInfo> = Vec::new();
-    for item in answer.try_iter().map_err(|_| bad())? {
-        let item = item.map_err(|_| bad())?;
-        infos.push(info_of(&item, resource).ok_or_else(bad)?);
-    }
-    Ok(infos)
-}
-
-fn info_of(item: &Bound<'_, PyAny>, resource: &ResourceId) -> Option<LockInfo> {
-    let mode = item.getattr("lock_type").ok()?;
-    let mode = text_of(&mode, "value").and_then(|name| LockMode::parse(&name))?;
-    let is_held = text_of(item, "state").is_none_or(|state| state == "held");
-    let seconds = |name: &str| -> Option<Timestamp> {
-        let at: f64 = item.getattr(name).ok()?.call_method0("timestamp").ok()?.extract().ok()?;
-        #[expect(clippy::cast_possible_truncation, reason = "a time, in microseconds")]
-        Some(Timestamp((at * 1e6).round() as i64))
-    };
-    Some(LockInfo {
-        resource: resource.clone(),
-        mode,
-        requester: RequesterId::new(&text_of(item, "requester_id")?).ok()?,
-        lock_id: text_of(item, "lock_id").filter(|_| is_held).map(|id| LockId::from_text(&id)),
-        position: item.getattr("position").and_then(|position| position.extract()).unwrap_or(0),
-        since: seconds("since").unwrap_or(Timestamp(0)),
-        expires_at: seconds("expires_at"),
-        fencing_token: item.getattr("fencing_token").and_then(|token| token.extract()).ok(),
-    })
 }

@@ -8,6 +8,7 @@
 pub(crate) mod convert;
 mod interface;
 mod kinds;
+mod layered;
 mod listener;
 mod python;
 mod wait;
@@ -22,8 +23,9 @@ use unanimity::base::reply::Reply;
 use unanimity::journal::ServiceEntry;
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::{self, Acquired, Grant, LockError, LockId, LockReply, Terms};
+use unanimity::model::ids::StoreName;
 use unanimity::model::request::{ConsistencyLevel, CoordinationType};
-use unanimity::protocol::lock_block;
+use unanimity::protocol::{lock_block, lock_plan};
 
 use crate::errors;
 use crate::errors::Raise;
@@ -32,13 +34,14 @@ use crate::threading::futures::{close_once, plain, reply_to_future, try_now};
 use crate::threading::runtime;
 
 use convert::Names;
+use layered::LayeredLocks;
 use listener::PythonListener;
+use python::PythonLocks;
 use wait::{Shape, Wait};
 
 #[cfg(feature = "wheel")]
 pub(crate) use convert::graph;
 pub(crate) use convert::infos;
-pub(crate) use python::PythonLocks;
 pub(crate) use wait::LockWait;
 
 /// The timeout for the first connection to a server.
@@ -197,7 +200,7 @@ impl LockManager {
         let timeout = first.timeout.filter(|_| may_extend).unwrap_or_default();
         let spare = self.bounds.wait_max.unwrap_or(Duration::MAX).saturating_sub(timeout);
         let extension = spare.min(timeout / 2);
-        let terms = Terms { under: Vec::new(), extension };
+        let terms = Terms { extension, ..Terms::default() };
         let grants = |acquired: Result<Acquired, LockError>| acquired.map(|it| it.grants);
         let id =
             self.manager.acquire_on_terms(requests, terms, wait.reply_many().from_answer(grants));
@@ -394,7 +397,7 @@ impl LockManager {
     }
 }
 
-/// Returns a service's lock manager: a built-in one, an adapter for a user's manager or, by
+/// Returns a service's lock manager: a built-in one, a user's manager in front of one or, by
 /// default, in-process locks.
 pub(crate) fn port_of(
     bridge: &Arc<Shared>,
@@ -403,7 +406,10 @@ pub(crate) fn port_of(
     match object.map(|object| (object.cast::<LockManager>(), object)) {
         None => Ok(Arc::new(LocalLockManager::new())),
         Some((Ok(ours), object)) => ours.get().port(object.py()),
-        Some((Err(_), object)) => Ok(Arc::new(PythonLocks::adapt(bridge, object)?)),
+        Some((Err(_), object)) => {
+            let built_in = port_of(bridge, Some(&object.getattr("built_in")?))?;
+            Ok(Arc::new(LayeredLocks::new(PythonLocks::adapt(bridge, object)?, built_in)))
+        }
     }
 }
 
@@ -411,6 +417,12 @@ pub(crate) fn port_of(
 #[pyfunction]
 pub(crate) fn guard_of(name: &str) -> String {
     lock_block::guard_of(name).to_string()
+}
+
+/// The name of the lock through which a shared block on a store excludes its eventual changes.
+#[pyfunction]
+pub(crate) fn changes_of(store: &str) -> Option<String> {
+    Some(lock_plan::changes_of(&StoreName::new(store).ok()?).to_string())
 }
 
 /// Whether the next holder of a lock waits for such a request of an earlier block.

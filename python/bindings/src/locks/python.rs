@@ -1,4 +1,4 @@
-//! Adapts a user's own lock manager. Only the three methods of the interface are called.
+//! Adapts a user's own lock manager. Only `acquire_lock` and `release_lock` are called.
 //!
 //! `protocol::lock_client` tracks what the interface cannot report: the locks held through it,
 //! cancelled requests and known deadlocks. Invariants: every request gets exactly one reply. A lock
@@ -14,8 +14,8 @@ use unanimity::base::reply::Reply;
 use unanimity::locks::acquire_many::{AcquireMany, SingleLocks};
 use unanimity::locks::client::{Driver, NO_WAIT, Wire};
 use unanimity::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
-    LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
+    Deadlock, Grant, LockError, LockId, LockListener, LockReply, LockRequest, RequesterId,
+    ResourceId, WaitId,
 };
 use unanimity::protocol::lock_client::{Command, Timeouts, Validity, Verdict};
 
@@ -27,7 +27,7 @@ use crate::threading::bridge::Shared;
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// How long after a call's timeout its response is considered lost.
 const GRACE: Duration = Duration::from_secs(2);
-/// The timeout for a release or a status query.
+/// The timeout for a release.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
 
 pub(crate) struct PythonLocks {
@@ -38,7 +38,6 @@ pub(crate) struct PythonLocks {
 struct SharedLocks {
     acquire: Arc<Method>,
     release: Arc<Method>,
-    status: Arc<Method>,
     own: Weak<SharedLocks>,
     driver: Driver<Self>,
 }
@@ -48,11 +47,9 @@ impl PythonLocks {
         let owner = "lock manager";
         let acquire = Method::of(bridge, object, owner, "acquire_lock")?;
         let release = Method::of(bridge, object, owner, "release_lock")?;
-        let status = Method::of(bridge, object, owner, "check_lock_status")?;
         let inner = Arc::new_cyclic(|own| SharedLocks {
             acquire,
             release,
-            status,
             own: Weak::clone(own),
             driver: Driver::new(owner.to_owned(), Timeouts::Adapter, WaitId(1), ()),
         });
@@ -156,89 +153,34 @@ impl SingleLocks for SharedLocks {
     }
 }
 
-impl LockManager for PythonLocks {
-    /// The semantics of its tokens are unknown, so they are not passed to stores.
-    fn is_shared(&self) -> bool {
-        false
-    }
-
-    fn listen(&self, listener: Arc<dyn LockListener>) {
+impl PythonLocks {
+    pub(super) fn listen(&self, listener: Arc<dyn LockListener>) {
         self.inner.driver.listen(listener);
     }
 
-    fn acquire(&self, request: LockRequest, reply: Reply<Result<Grant, LockError>>) -> WaitId {
-        self.inner.acquire_one(request, reply)
-    }
-
-    fn acquire_many(
+    pub(super) fn acquire(
         &self,
         requests: Vec<LockRequest>,
-        reply: Reply<Result<Vec<Grant>, LockError>>,
+        reply: LockReply<Vec<Grant>>,
     ) -> WaitId {
         self.many.acquire(Arc::clone(&self.inner) as _, requests, reply)
     }
 
-    fn cancel(&self, wait: WaitId) {
-        if !self.many.cancel(wait) {
-            self.inner.cancel_one(wait);
-        }
+    pub(super) fn cancel(&self, wait: WaitId) {
+        self.many.cancel(wait);
     }
 
-    fn release(
-        &self,
-        lock_id: &LockId,
-        requester: &RequesterId,
-        reply: Reply<Result<bool, LockError>>,
-    ) {
-        self.inner.release_one(lock_id, requester, reply);
+    /// A failure is only logged.
+    pub(super) fn release(&self, lock_id: &LockId, requester: &RequesterId) {
+        self.inner.release_unused(lock_id, requester);
     }
 
-    fn release_all(&self, requester: &RequesterId, reply: Reply<Result<usize, LockError>>) {
-        let own = self.inner.step(|state| {
-            for wait in state.client.waits_of(requester) {
-                state.client.fail(wait, LockError::Cancelled);
-            }
-            state.client.locks_of(requester)
-        });
-        for lock_id in &own {
-            self.inner.release_unused(lock_id, requester);
-        }
-        reply.send(Ok(own.len()));
-    }
-
-    /// The interface has no leases, so a held lock stays held.
-    fn renew(&self, lock_id: &LockId, _lease: Duration, reply: Reply<Result<bool, LockError>>) {
-        let is_held = self.inner.state().client.lock(lock_id).is_some();
-        reply.send(Ok(is_held));
-    }
-
-    fn status(&self, resource: Option<ResourceId>, reply: Reply<Result<Vec<LockInfo>, LockError>>) {
-        let Some(resource) = resource else {
-            let message =
-                "this lock manager cannot list all resources; specify a resource".to_owned();
-            return reply.send(Err(LockError::Invalid { message }));
-        };
-        let name = resource.clone();
-        self.inner.status.call(
-            Argument::Made(Box::new(move |py| Ok((name.as_str(),).into_pyobject(py)?.unbind()))),
-            SHORT_WAIT + GRACE,
-            CallReply::Callback(Box::new(move |answer| {
-                let infos = answer.and_then(|answer| interface::infos_of(answer, &resource));
-                reply.send(infos.map_err(interface::unavailable));
-            })),
-        );
-    }
-
-    fn wait_for_graph(&self, reply: Reply<Result<WaitForGraph, LockError>>) {
-        reply.send(Ok(WaitForGraph::new()));
-    }
-
-    fn deadlocks(&self) -> Vec<Deadlock> {
+    pub(super) fn deadlocks(&self) -> Vec<Deadlock> {
         self.inner.state().client.deadlocks()
     }
 
     /// The manager belongs to the user, so this only fails the pending requests.
-    fn close(&self) {
+    pub(super) fn close(&self) {
         self.inner.step(|state| state.client.close());
     }
 }

@@ -333,6 +333,16 @@ impl Coordinator {
         self.engine.ask(py, future, locks::texts, |engine, reply| engine.lock_objections(reply))
     }
 
+    fn failing_changes(
+        &self,
+        py: Python<'_>,
+        names: Vec<String>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        self.engine
+            .ask(py, future, locks::texts, |engine, reply| engine.failing_changes(names, reply))
+    }
+
     fn first_in_queues(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;
         self.engine.ask(py, future, locks::texts, |engine, reply| engine.first_in_queues(id, reply))

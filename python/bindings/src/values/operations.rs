@@ -11,9 +11,10 @@ use unanimity::model::lock::ResourceId;
 use unanimity::model::operation::Operation;
 use unanimity::model::request::CoordinationType;
 use unanimity::model::value::Value;
+use unanimity::participants::has_reference;
 use unanimity::protocol::fields::stores::{FieldsByStore, StoreFields};
 use unanimity::protocol::fields::{Field, Treatment, treatment};
-use unanimity::protocol::lock_plan::for_each_lock;
+use unanimity::protocol::lock_plan::{for_each_lock, key_fields};
 
 use super::convert::{BadValue, to_value, value_or};
 use crate::errors;
@@ -33,24 +34,28 @@ pub(crate) fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
 }
 
 /// The names of the locks that a strong coordination of this type acquires for its operations.
-/// Invalid operations are skipped, because the engine will reject their request.
+/// Then the prefixes of those that its late keys can have. Invalid operations are skipped, because
+/// the engine will reject their request.
 #[pyfunction]
-pub(crate) fn resources_of(kind: &str, operations: Vec<Bound<'_, PyAny>>) -> PyResult<Vec<String>> {
+pub(crate) fn resources_of(
+    kind: &str,
+    operations: Vec<Bound<'_, PyAny>>,
+) -> PyResult<(Vec<String>, Vec<String>)> {
     let kind = CoordinationType::parse(kind).unwrap_or(CoordinationType::TwoPhaseCommit);
     let (id, mut names) = (CoordinationId::new("any").expect("the id is valid"), Vec::new());
+    let mut prefixes = Vec::new();
     for given in operations {
         let body = match without_content(&given, true) {
             Err(BadValue { raised: Some(error), .. }) => return Err(error),
             body => body.unwrap_or_default(),
         };
         let Ok(operation) = Operation::from_value(&id, 0, body) else { continue };
-        let store = &operation.store;
-        for_each_lock(kind, &operation, |key, _| {
-            let name = key.map_or_else(|| store.into(), |key| ResourceId::of_key(store, key));
-            names.push(name.to_string());
-        });
+        for_each_lock(kind, &operation, |resource, _| names.push(resource.to_string()));
+        if kind.is_saga() && key_fields(&operation).any(has_reference) {
+            prefixes.push(ResourceId::of_key(&operation.store, "").to_string());
+        }
     }
-    Ok(names)
+    Ok((names, prefixes))
 }
 
 /// Converts only the fields that name keys, because the others may be large.

@@ -5,13 +5,13 @@ inside a block if it has entered it, or was started in it.
 
 Invariants: a lock is not released until the requests that the next holder must wait for have
 settled, whatever its name. An exclusive lock that they need themselves is lent to one of them at a
-time, because they would otherwise wait for their own block.
+time, because they would otherwise wait for their own block. Eventual changes borrow it together.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
@@ -55,6 +55,8 @@ class LentLock:
         "_is_over",
         "_loop",
         "_server",
+        "_sharers",
+        "_sharing",
         "_use",
         "_withdraw_notice",
         "deliveries",
@@ -77,6 +79,9 @@ class LentLock:
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._use = asyncio.Lock()
+        # The first of the changes that borrow it acquires `_use` for all of them.
+        self._sharing = asyncio.Lock()
+        self._sharers = 0
         self._is_over = False
         self.endings: set[Future[None]] = set()
         """The ends of transactions that rely on the lock. They may run on other event loops."""
@@ -168,6 +173,20 @@ class LentLock:
         async with self._use:
             yield self.is_lendable
 
+    @asynccontextmanager
+    async def shared(self) -> AsyncIterator[bool]:
+        """Like `used`, for a change, which does not wait for other changes."""
+        async with self._sharing:
+            if not self._sharers:
+                await self._use.acquire()
+            self._sharers += 1
+        try:
+            yield self.is_lendable
+        finally:
+            self._sharers -= 1
+            if not self._sharers:
+                self._use.release()
+
 
 async def is_listed(manager: Any, held: ActiveLock) -> bool:
     """Whether a manager lists a lock among the holders of its resource."""
@@ -222,15 +241,19 @@ async def problem_with(locks: Iterable[LentLock]) -> str | None:
 
 
 @asynccontextmanager
-async def lent_to(request: CoordinationRequest, manager: object) -> AsyncIterator[list[LentLock]]:
-    """Lend the locks that a request needs."""
-    needed = _resources_of(request)
+async def lent_to(
+    request: CoordinationRequest, managers: Sequence[object]
+) -> AsyncIterator[list[LentLock]]:
+    """Lend the locks that a request needs, or may need for a key from an earlier result."""
+    needed, prefixes = needed_by(request)
+    borrow = LentLock.shared if is_change(request) else LentLock.used
     async with AsyncExitStack() as stack:
         held = []
         # Borrow in a fixed order, so that two transactions of one task cannot deadlock.
         for lock in sorted(_lent.get(), key=lambda one: one.resource_id):
-            is_needed = lock.manager is manager and lock.resource_id in needed
-            if is_needed and lock.is_lendable and await stack.enter_async_context(lock.used()):
+            is_needed = lock.resource_id in needed or lock.resource_id.startswith(prefixes)
+            is_lendable = lock.is_lendable and any(lock.manager is it for it in managers)
+            if is_needed and is_lendable and await stack.enter_async_context(borrow(lock)):
                 held.append(lock)
         yield held
 
@@ -242,7 +265,7 @@ def covering(request: CoordinationRequest, borrowed: list[LentLock]) -> set[Lent
     is_of_run = WORKFLOW_KEY in metadata or RUN_KEY in metadata
     around = [it for it in _lent.get() if not (it._is_over or is_of_run)]
     # A request that acquires the same lock itself may be waiting for the block to end.
-    needed = _resources_of(request) if around else ()
+    needed = needed_by(request)[0] - {it.resource_id for it in borrowed} if around else ()
     return {*borrowed, *(it for it in around if it.resource_id not in needed)}
 
 
@@ -251,16 +274,27 @@ def annotated(
     borrowed: list[LentLock],
     guarded: list[LentLock],
     problem: str | None,
+    lenders: dict[str, str],
 ) -> CoordinationRequest:
-    """Return a request that names the locks which it has borrowed, and its origin."""
+    """Return a request that names the locks which it has borrowed, and its origin.
+
+    `lenders` has the caller's other locks, each with its requester. A change or a choreographed
+    saga joins a lock under that name, and so does not depend on the caller to keep it.
+    """
     given: object = {} if request.metadata is None else request.metadata
     if not isinstance(given, dict):
         return request
     notes: dict[str, Any] = {}
-    if borrowed or guarded or problem or is_in_projection():
+    attempt = CURRENT.get() if is_change(request) else None
+    parent = None if attempt is None or attempt.is_over else attempt.coordination_id
+    if enum_value(request.coordination_type) in ("eventual_consistency", "saga_choreography"):
+        lenders = lenders | {it.resource_id: it.held.requester_id for it in borrowed}
+    if borrowed or guarded or problem or lenders or parent or is_in_projection():
         notes[ORIGIN_KEY] = {
             **given.get(ORIGIN_KEY, {}),
-            "borrowed": [it.resource_id for it in borrowed],
+            "borrowed": [] if is_change(request) else [it.resource_id for it in borrowed],
+            "lenders": [[resource, str(name)] for resource, name in lenders.items()],
+            "parent": parent,
             "locks": [it.held.lock_id for it in guarded],
             "problem": problem,
             "is_projection": is_in_projection(),
@@ -280,9 +314,15 @@ def cover(locks: set[LentLock]) -> Future[None] | None:
     return ending
 
 
-def _resources_of(request: CoordinationRequest) -> set[str]:
-    """Return the names of the locks that a request takes: its stores and its keys."""
+def is_change(request: CoordinationRequest) -> bool:
+    """Whether a request has the type EVENTUAL_CONSISTENCY."""
+    return bool(enum_value(request.coordination_type) == "eventual_consistency")
+
+
+def needed_by(request: CoordinationRequest) -> tuple[set[str], tuple[str, ...]]:
+    """Return the names of the locks that a request takes, and the prefixes of its late keys."""
     if normalized_level(request.consistency_level) != "strong":
-        return set()
+        return set(), ()
     operations = request.operations if isinstance(request.operations, list) else []
-    return set(resources_of(enum_value(request.coordination_type), operations))
+    names, prefixes = resources_of(enum_value(request.coordination_type), operations)
+    return set(names), tuple(prefixes)

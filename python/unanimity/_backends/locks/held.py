@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from ..._base.ids import mint
@@ -26,20 +27,32 @@ if TYPE_CHECKING:
 class HeldLocks:
     """Locks that are held until `release_soon`."""
 
-    def __init__(self, manager: IDistributedLockManager, requester: str) -> None:
-        """Create an empty set of locks."""
-        self._manager = manager
+    def __init__(self, managers: Sequence[IDistributedLockManager], requester: str) -> None:
+        """Create an empty set of locks. Each is taken from all these managers, in this order."""
+        self._layers: list[tuple[IDistributedLockManager, list[str]]] = [
+            (it, []) for it in managers
+        ]
         self.requester: str = OwnedName(requester)
         self.is_lent = False
         """Whether a transaction has the same requester id, and so may have further locks."""
-        self._lock_ids: list[str] = []
 
     async def acquire(self, requests: Sequence[tuple[str, LockType]], timeout: float) -> None:
         """Wait until all the locks are granted."""
-        manager = self._manager
+        until = monotonic() + timeout
+        for manager, lock_ids in self._layers:
+            await self._acquire(manager, lock_ids, requests, timeout)
+            timeout = max(0.0, until - monotonic())
+
+    async def _acquire(
+        self,
+        manager: IDistributedLockManager,
+        lock_ids: list[str],
+        requests: Sequence[tuple[str, LockType]],
+        timeout: float,
+    ) -> None:
         if isinstance(manager, NativeLockManager):
             held = await manager.acquire_many(requests, self.requester, timeout)
-            self._lock_ids += [it.lock_id for it in held]
+            lock_ids += [it.lock_id for it in held]
             return
         for resource, lock_type in sorted(requests):
             # The interface for custom managers takes whole seconds.
@@ -49,17 +62,16 @@ class HeldLocks:
                 raise LockTimeout(
                     granted.error_message or (f"could not acquire the lock on '{resource}'")
                 )
-            self._lock_ids.append(granted.lock_id)
+            lock_ids.append(granted.lock_id)
 
     def release_soon(self) -> None:
         """Release the locks in the background."""
-        run_later(self._release())
+        for manager, lock_ids in self._layers:
+            run_later(self._release(manager, lock_ids))
 
-    async def _release(self) -> None:
-        manager, requester = self._manager, self.requester
-        releases: list[Release] = [
-            partial(manager.release_lock, it, requester) for it in self._lock_ids
-        ]
+    async def _release(self, manager: IDistributedLockManager, lock_ids: list[str]) -> None:
+        requester = self.requester
+        releases: list[Release] = [partial(manager.release_lock, it, requester) for it in lock_ids]
         what = f"the locks of {requester}"
         if not isinstance(manager, NativeLockManager):
             await release_or_retry(what, *releases)
@@ -70,10 +82,12 @@ class HeldLocks:
 
 
 async def acquire_locks(
-    manager: IDistributedLockManager, requests: Sequence[tuple[str, LockType]], timeout: float
+    managers: Sequence[IDistributedLockManager],
+    requests: Sequence[tuple[str, LockType]],
+    timeout: float,
 ) -> HeldLocks:
     """Acquire all the locks or none of them. Raises LockError on failure."""
-    held = HeldLocks(manager, mint())
+    held = HeldLocks(managers, mint())
     try:
         await held.acquire(requests, timeout)
     except BaseException:

@@ -1,7 +1,7 @@
 """A service's default lock manager: all services on a journal share their locks.
 
 Invariant: "strong" gives the same guarantee between processes that share a journal as between tasks
-in one process. If it cannot, a warning is logged.
+in one process. If it cannot, the service does not start.
 """
 
 from __future__ import annotations
@@ -9,16 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from ..._base.journal_address import is_postgres_journal
-from ..._base.log import logger
-from ..._exceptions import LockError
+from ..._exceptions import ConfigError, LockError
 from .managers import LocalLockManager, PostgresLockManager
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from .native import NativeLockManager
-
-_LOG = logger("unanimity.locks")
 
 
 class JournalLockManager(LocalLockManager):
@@ -79,40 +76,19 @@ def locks_of_journal(
     return manager
 
 
-async def usable(manager: NativeLockManager) -> NativeLockManager:
-    """Return the manager, or a process-local one if the lock tables cannot be created.
-
-    A role that can use the journal's tables may lack the privilege to create new ones.
-    """
+async def check_privileges(manager: NativeLockManager) -> None:
+    """Close the manager and raise ConfigError if its role cannot use the lock tables."""
     if not isinstance(manager, PostgresLockManager):
-        return manager
+        return
     try:
         await manager.start()
     except LockError as error:
-        if not manager.for_service().was_denied():
-            # The server may come back. Until then, lock requests fail.
-            return manager
-        _LOG.warning(
-            'coordinations with consistency_level "strong" in this process are not isolated from '
-            "those in other processes that use the same journal, because the lock tables cannot "
-            "be created in the journal's database (%s); grant the role CREATE on the schema "
-            "(needed only once), or configure another lock_manager for all services",
-            error,
-        )
-        await manager.close()
-        return LocalLockManager(max_wait_time_seconds=manager._wait_max)
-    return manager
-
-
-def warn_of_custom(manager: object) -> None:
-    """Log that a manager written in Python cannot keep the locks of a dead process.
-
-    Its interface does not say which locks belong to transactions, or when they are taken over.
-    """
-    _LOG.warning(
-        "the lock manager %s is written in Python, so the service cannot keep the locks of its "
-        'open "strong" transactions if this process dies, and other processes may then see or '
-        "overwrite a partial commit; if several processes change the same keys, omit lock_manager "
-        "or pass a built-in one without overriding its methods",
-        type(manager).__name__,
-    )
+        # After any other error, the server may come back. Until then, lock requests fail.
+        if manager.for_service().was_denied():
+            await manager.close()
+            raise ConfigError(
+                f"the service cannot use the lock tables in the journal's database ({error}); "
+                "grant its role SELECT, INSERT, UPDATE and DELETE on distributed_locks, "
+                "lock_wait_queue and lock_sessions, and USAGE on their sequences, or CREATE on the "
+                "schema if they do not exist yet; or give all services another lock_manager"
+            ) from None

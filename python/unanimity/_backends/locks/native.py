@@ -39,6 +39,7 @@ from . import ActiveLock, Deadlock, IDistributedLockManager, LockAcquisitionResu
 from .block_locks import LentLock
 from .holders import Holders
 from .releasing import retry_release
+from .waits import ON_WAIT
 
 if TYPE_CHECKING:
     from .views import LockTable, WaitGraph
@@ -150,6 +151,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
     async def _await_grant(self, wait: _engine.LockWait[_Answer], requester_id: str) -> _Answer:
         """Wait for a grant. If the wait is cancelled, withdraw the request."""
+        if (on_wait := ON_WAIT.get()) is not None:
+            on_wait(wait.future)
         try:
             return await wait.future
         except BaseException as error:

@@ -2,8 +2,8 @@
 
 The lock servers treat requests with one name and different owners as different requesters
 (`protocol/lock_table/owners.rs`). Invariant: a request gets the owner of a lock on the same
-resource only if that lock was acquired by the same task or thread, by a task that started it while
-holding the lock, or by one that has finished.
+resource only if that lock was acquired by the same task or thread, or by a task that started it
+while holding the lock.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from __future__ import annotations
 import os
 from asyncio import current_task
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextvars import ContextVar
 from itertools import count
 from threading import Thread, current_thread
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
-from ..._base.log import warn_user
+from ..._base.formatting import enum_value
 from ..._runtime.attempt import CURRENT, Attempt
 from ..._runtime.loop_thread import waiting_thread
 
@@ -94,6 +94,15 @@ class Claim:
         self.resource, self.mode, self.name = names
         self.caller, self.owner, self.number = caller, owner, number
 
+    def is_of(self, caller: _Caller, ancestors: dict[_Caller, int]) -> bool:
+        """Whether a caller has made the claim, or was started under it."""
+        return self.caller is caller or self.number <= ancestors.get(self.caller, -1)
+
+
+def has_claims() -> bool:
+    """Whether the current task or one of its ancestors may hold a lock under a name of its own."""
+    return bool(_lineage.get())
+
 
 class Owners:
     """The claims that callers have made through one manager."""
@@ -105,7 +114,6 @@ class Owners:
         self._of_name: dict[str, dict[str, Claim]] = {}
         self._of_resource: dict[tuple[str, str], dict[str, Claim]] = {}
         self._threads: WeakKeyDictionary[Thread, _Caller] = WeakKeyDictionary()
-        self._has_warned = False
 
     def begin(self, wishes: Sequence[tuple[str, Any]], name: str) -> tuple[str | None, list[Claim]]:
         """Return the owner for a request, and its claims, which must be passed to `end`."""
@@ -156,6 +164,22 @@ class Owners:
             claim.mode = mode
             self.end([claim], [lock_id])
 
+    def exclusive_holder(self, resources: Container[str]) -> dict[str, str]:
+        """Return the names under which the current caller holds some of these exclusively."""
+        caller, lineage = self._caller()
+        ancestors = dict(lineage)
+        names = {
+            name for it in (caller, *ancestors) for owners, name in it.owners if owners is self
+        }
+        return {
+            claim.resource: name
+            for name in names
+            for claim in self._of_name.get(name, {}).values()
+            if claim.resource in resources
+            and enum_value(claim.mode) == "exclusive"
+            and claim.is_of(caller, ancestors)
+        }
+
     def _caller(self) -> tuple[_Caller, list[tuple[_Caller, int]]]:
         """Return the current caller, and its ancestors that still have claims."""
         lineage, attempt = _lineage.get(), CURRENT.get()
@@ -177,27 +201,18 @@ class Owners:
         name: str,
     ) -> _Owner | None:
         """Return the owner of earlier claims with this name, if the request belongs to it."""
-        own = [
+        held = [
             claim
             for resource, _ in wishes
             for claim in self._of_resource.get((name, resource), {}).values()
-            if claim.caller is caller or claim.number <= ancestors.get(claim.caller, -1)
-        ]
-        held = own or [
-            claim
-            for resource, _ in wishes
-            for claim in self._of_resource.get((name, resource), {}).values()
-            if claim.caller.has_finished()
+            if claim.is_of(caller, ancestors)
         ]
         for owner in dict.fromkeys(
             [*(it.owner for it in held), *self._related(caller, ancestors, name)]
         ):
-            entered = [it for it in held if it.owner is owner]
-            resources = {it.resource for it in entered}
+            resources = {it.resource for it in held if it.owner is owner}
             # Any other claim of that owner on one of the resources belongs to another caller.
             if all(it in resources or it not in owner.resources for it, _ in wishes):
-                if entered and not own:
-                    self._warn_of_finished(entered, wishes)
                 return owner
         return None
 
@@ -214,22 +229,6 @@ class Owners:
                 self._leave(owner, other, name)
             if all(it is caller or it in ancestors for it in owner.callers):
                 yield owner
-
-    def _warn_of_finished(self, claims: list[Claim], wishes: Sequence[tuple[str, Any]]) -> None:
-        if self._has_warned:
-            return
-        modes = {resource: getattr(mode, "value", mode) for resource, mode in wishes}
-        for claim in claims:
-            both = {getattr(claim.mode, "value", claim.mode), modes[claim.resource]}
-            if "exclusive" in both or both == {"shared", "intent_exclusive"}:
-                self._has_warned = True
-                warn_user(
-                    f"the lock on '{claim.resource}' was acquired under the requester_id "
-                    f"'{claim.name}' by a task that has finished, as with asyncio.wait_for, so "
-                    "this call counts as its holder and does not wait for it; give each caller "
-                    "its own requester_id, or pass timeout_seconds instead of using wait_for"
-                )
-                return
 
     def _take(self, lock_id: str, name: str) -> Claim | None:
         if (claim := self._of_name.get(name, {}).pop(lock_id, None)) is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from time import time_ns
 
 from ..._base.ids import is_minted_by, mint, this_process
 from ..._engine import without_secrets
@@ -38,12 +39,14 @@ class ServiceRecord:
     lacks: Sequence[str]
 
 
-def new_record(manager: object, is_default: bool, stores: Mapping[str, object]) -> str:
+def new_record(manager: NativeLockManager, is_default: bool, stores: Mapping[str, object]) -> str:
     """Describe a service for the engine, as JSON."""
-    kind = manager._kind if isinstance(manager, NativeLockManager) else "python"
+    kind = manager._kind
     label = _LABELS.get(kind, f"the lock manager {type(manager).__name__}")
     address = root = None
-    if isinstance(manager, PostgresLockManager):
+    if kind == "local":
+        root = f"{id(manager):x}"
+    elif isinstance(manager, PostgresLockManager):
         address = without_secrets(manager._dsn)
         label = f"the locks in PostgreSQL at {address}"
     elif isinstance(manager, ZooKeeperLockManager):
@@ -61,6 +64,7 @@ def new_record(manager: object, is_default: bool, stores: Mapping[str, object]) 
             "address": address,
             "root": root,
             "is_default": is_default,
+            "started_at": time_ns() // 1000,
             "stores": dict.fromkeys(shared),
         }
     )

@@ -1,8 +1,14 @@
-"""The facts of a lock timeout, which the engine adds to the exception or the result."""
+"""Observes the waits for locks, and reads the facts that the engine adds to a timeout."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from asyncio import Future
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+ON_WAIT = ContextVar[Callable[[Future[Any]], None] | None]("unanimity_on_lock_wait", default=None)
+"""Receives the future of a request that must wait. An exception in it withdraws the request."""
 
 
 class Wait(NamedTuple):

@@ -98,14 +98,14 @@ class Place:
         self._claim(chain(*stages))
         if self._is_erasure:
             await self._await_subjects(seconds / 2)
-        manager = await Internals(self._service).lock_manager()
+        managers = await Internals(self._service).lock_layers()
         must_follow = self._held is not None
         while True:
             if self._earlier(has_asked=must_follow):
                 self._release()
                 await self._await_earlier(deadline, has_asked=must_follow)
             self._note_asking()
-            held = self._held = self._held or HeldLocks(manager, mint())
+            held = self._held = self._held or HeldLocks(managers, mint())
             try:
                 await self._lock(held, [*stages, last], deadline)
             except DeadlockDetected:
@@ -155,7 +155,7 @@ class Place:
         with suppress(LockTimeout):
             await self._await_earlier(monotonic() + _YIELD_SECONDS, has_asked=False)
         if if_free:
-            self._held = HeldLocks(await Internals(self._service).lock_manager(), mint())
+            self._held = HeldLocks(await Internals(self._service).lock_layers(), mint())
             # The transaction's own requests report a manager that is unavailable.
             with suppress(LockError):
                 await self._held.acquire(if_free, 0)

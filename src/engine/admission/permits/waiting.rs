@@ -68,7 +68,7 @@ impl Entry {
             && self.calls == 0
             && self.pending_record.is_none()
             && self.is_recorded()
-            && (!calls_steps(kind) || self.machine.is_quiet())
+            && (!calls_steps(kind) || self.machine.is_quiet() || self.has_calls_awaiting_locks())
     }
 }
 

@@ -54,6 +54,7 @@ impl Dependencies {
             root: None,
             space: None,
             is_default: false,
+            started_at: unanimity::model::time::Timestamp(0),
             stores: STORES.map(|it| (StoreName::new(it).unwrap(), None)).into(),
             lacks: Vec::new(),
         }

@@ -10,7 +10,7 @@ impl Invariants for Eventual {
     type Before = Before<State>;
 
     fn before(&self, input: &Input) -> Self::Before {
-        Before::of(&self.lifecycle, input)
+        Before::with_locks(&self.lifecycle, input)
     }
 
     fn check(&self, before: &Self::Before, effects: &[Effect]) -> Checked {

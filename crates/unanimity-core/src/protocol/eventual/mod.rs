@@ -16,6 +16,9 @@
 //! Other keys continue. Operations without a key are not ordered: they run in order while all
 //! succeed, but overtake one that fails.
 //!
+//! A strong request acquires its locks before it is accepted. Otherwise it could be ahead, in a
+//! queue, of a change by the very holder that it waits for.
+//!
 //! # Invariants
 //!
 //! - No participant is called before the intent is on disk. The begin record serves as the intent
@@ -66,12 +69,13 @@ pub struct Step {
     pub timeout: Option<Duration>,
 }
 
-/// The parameters of a new machine. Its assignment has no locks, because per-key ordering replaces
-/// them.
+/// The parameters of a new machine.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The request's operations in order, as returned by [`check`].
     pub steps: Vec<Step>,
+    /// The maximum time to wait for locks.
+    pub lock_timeout: Duration,
     /// The minimum timeout per attempt, unless the operation sets its own. The request's timeout is
     /// meant for the caller and may be short.
     pub step_timeout: Duration,
@@ -194,6 +198,36 @@ impl Eventual {
         self.lifecycle.request().consistency == ConsistencyLevel::Eventual
     }
 
+    fn lock_until(&self) -> Timestamp {
+        self.lifecycle.began_at + self.lifecycle.request().timeout.min(self.plan.lock_timeout)
+    }
+
+    /// Handles an input before the request is accepted.
+    fn while_locking(
+        &mut self,
+        now: Timestamp,
+        input: Input,
+    ) -> Result<Vec<Effect>, ProtocolError> {
+        let until = self.lock_until();
+        let is_late = now >= self.lifecycle.began_at + self.lifecycle.request().timeout;
+        Ok(match input {
+            Input::Locked { .. } if is_late => self.lifecycle.lock_timed_out(until),
+            Input::Locked { tokens } => self.accept(now, tokens),
+            Input::LockRefused { reason } => {
+                self.lifecycle.lock_refused(now, reason, &self.plan.backoff)
+            }
+            Input::TimeReached if now >= until => self.lifecycle.lock_timed_out(until),
+            Input::TimeReached => self.lifecycle.ignored(),
+            Input::AbortRequested { reason, .. } => {
+                self.lifecycle.cancel_locking(lifecycle::requested_reason(&reason))
+            }
+            Input::Resolved { decision: Decision::Abort, reason } => {
+                self.lifecycle.cancel_locking(lifecycle::resolved_reason(&reason))
+            }
+            _ => return Err(self.lifecycle.impossible(input.name())),
+        })
+    }
+
     fn time_reached(&mut self, now: Timestamp) -> Vec<Effect> {
         let mut effects = Vec::new();
         let due = self.progress.sort().due(now);
@@ -243,9 +277,9 @@ const RETRIES_UNLIMITED: u32 = 1_000_000;
 const KEYLESS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Eventual {
-    fn accept(&mut self, now: Timestamp) -> Vec<Effect> {
+    fn accept(&mut self, now: Timestamp, tokens: Vec<u64>) -> Vec<Effect> {
         self.lifecycle.apply(Rule::Accept);
-        let mut effects = self.lifecycle.begin(now, Vec::new(), Durability::Forced);
+        let mut effects = self.lifecycle.begin(now, tokens, Durability::Forced);
         // Immediately after the begin record, so that queue order matches acceptance order.
         let started = effects.pop();
         self.enter_queues(&mut effects);
@@ -664,7 +698,8 @@ impl Eventual {
 
     fn public_state(&self) -> TransactionState {
         match self.lifecycle.state {
-            State::New => TransactionState::Initiated,
+            State::New | State::Locking => TransactionState::Initiated,
+            State::Ended if self.lifecycle.is_unrecorded => TransactionState::Aborted,
             State::Delivering => TransactionState::Committing,
             State::Parked => TransactionState::Failed,
             State::Ended if self.progress.failed() > 0 => TransactionState::Failed,
@@ -675,7 +710,11 @@ impl Eventual {
     /// The outcome that a caller would receive now.
     fn outcome(&self) -> Outcome {
         let (kind, code, message) = match self.lifecycle.state {
-            State::New => (OutcomeKind::Unknown, None, None),
+            State::New | State::Locking => (OutcomeKind::Unknown, None, None),
+            State::Ended if self.lifecycle.is_unrecorded => {
+                let reason = self.lifecycle.abort_reason();
+                (OutcomeKind::Aborted, Some(reason.code), Some(reason.message))
+            }
             State::Delivering => self.delivering_report(),
             State::Parked => self.failed_report(),
             State::Ended => self.ended_report(),
@@ -731,7 +770,11 @@ impl Eventual {
     fn transition(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
         self.check_input(&input)?;
         let mut effects = match input {
-            Input::Started => self.accept(now),
+            _ if self.lifecycle.is_locking() => self.while_locking(now, input)?,
+            Input::Started if self.lifecycle.has_locks() => {
+                self.lifecycle.lock(now, self.lock_until())
+            }
+            Input::Started => self.accept(now, Vec::new()),
             Input::Resumed => self.resume(now),
             Input::TurnCame { turn } => self.turn_came(now, turn),
             Input::StepAnswered { step, work, attempt, answer } => {
@@ -760,6 +803,7 @@ impl Machine for Eventual {
         let passed = self.keyless.iter().filter_map(|turn| self.leaves_at(*turn));
         match self.lifecycle.state {
             State::New | State::Ended => None,
+            State::Locking => Some(self.lock_until()),
             _ => self.progress.next_retry().into_iter().chain(passed).chain(of_answer).min(),
         }
     }
@@ -777,9 +821,11 @@ impl Machine for Eventual {
     }
 
     fn view(&self) -> View {
+        let state = self.public_state();
+        let is_accepted = !matches!(state, TransactionState::Initiated | TransactionState::Aborted);
         View {
-            state: self.public_state(),
-            decision: (self.lifecycle.state != State::New).then_some(Decision::Commit),
+            state,
+            decision: is_accepted.then_some(Decision::Commit),
             outcome: self.outcome(),
             stores: Vec::new(),
             steps: steps::summaries(&self.progress, self.lifecycle.request()),
@@ -809,7 +855,7 @@ impl Machine for Eventual {
     }
 
     fn is_quiet(&self) -> bool {
-        self.progress.in_flight().is_empty()
+        !self.lifecycle.is_locking() && self.progress.in_flight().is_empty()
     }
 
     fn is_held(&self) -> bool {

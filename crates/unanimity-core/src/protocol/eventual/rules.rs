@@ -3,13 +3,15 @@
 //!
 //! Invariant: a rule is applied only in one of its `from` states. [`super::Eventual`] asserts this.
 
-use crate::protocol::table::{machine_rules, states, transitions};
+use crate::protocol::table::{LockingRule, machine_rules, states, transitions};
 
 states! {
     /// The machine's state, which is more detailed than the public state.
     pub enum State {
         /// Created, but not started.
         New,
+        /// Waiting for locks. The request is not accepted yet.
+        Locking,
         /// Accepted, and operations are being delivered.
         Delivering,
         /// An operation has run out of attempts and needs an operator. Other operations continue.
@@ -21,8 +23,28 @@ states! {
 
 machine_rules!(Eventual);
 
+impl LockingRule for Rule {
+    const LOCKING: State = State::Locking;
+    const LOCK: Self = Self::Lock;
+    const LOCK_REFUSED: Self = Self::LockRefused;
+    const LOCK_TIMED_OUT: Self = Self::LockTimedOut;
+    const LOCK_GIVEN_UP: Self = Self::LockGivenUp;
+    // A resumed machine joins its queues at once, and only its calls wait for their locks.
+    const RESUMED_LOCK: Self = Self::Ignored;
+    const LOCK_REFUSED_AGAIN: Self = Self::Ignored;
+    const LOCK_AGAIN: Self = Self::Ignored;
+}
+
 transitions! {
-    Accept: [New] "Started", "" => Delivering,
+    Lock: [New] "Started", "locks are needed" => Locking,
+        "acquire them, all or none, within the lock timeout";
+    LockRefused: [Locking] "LockRefused", "" => Ended,
+        "finish as aborted; nothing is recorded, because the request was not accepted";
+    LockTimedOut: [Locking] "TimeReached or Locked", "the deadline passed" => Ended,
+        "release (cancels the lock request); finish as aborted";
+    LockGivenUp: [Locking] "AbortRequested or Resolved abort", "" => Ended,
+        "release (cancels the lock request); finish as aborted";
+    Accept: [New, Locking] "Started or Locked", "no further locks are needed" => Delivering,
         "record BEGIN (forced), which is the acceptance and the intent of each key's first operation; join the key queues; publish the start; respond if the consistency is eventual";
     TurnCame: [Delivering, Parked] "TurnCame", "the key has unfinished operations" => same,
         "record `STEP_STARTED` (forced), unless BEGIN is the intent; execute the first of them";
@@ -51,7 +73,7 @@ transitions! {
     Unparked: [Parked] "Redriven or Resolved", "nothing else is parked" => Delivering,
         "continue";
     Done: [Delivering] "any", "every operation is done or abandoned" => Ended,
-        "record END (lazy); publish; finish as committed, or as heuristic if any was abandoned";
+        "record END (lazy); release; publish; finish as committed, or as heuristic if any was abandoned";
     AnswerDue: [Delivering] "TimeReached", "the caller's deadline passed" => same,
         "respond with the current outcome; delivery continues";
     AbortTooLate: [New, Delivering, Parked, Ended] "AbortRequested", "" => same,
@@ -60,6 +82,6 @@ transitions! {
         "rejoin the key queues; in-flight attempts may have run, and are retried with the next attempt number";
     ResumedParked: [New] "Resumed", "an operation has a PARKED record" => Parked,
         "same as Resumed; finish as failed";
-    Ignored: [New, Delivering, Parked, Ended] "any", "late, duplicate, or irrelevant" => same,
+    Ignored: [New, Locking, Delivering, Parked, Ended] "any", "late, duplicate, or irrelevant" => same,
         "nothing";
 }

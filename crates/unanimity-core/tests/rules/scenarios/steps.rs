@@ -275,9 +275,8 @@ impl StepsRunner {
 
     fn assignment(&self) -> Assignment {
         let request = self.request();
-        let is_saga = self.kind == Kind::Saga;
         Assignment {
-            locks: if is_saga { locks_of(&request).into() } else { Arc::default() },
+            locks: locks_of(&request).into(),
             request,
             owner: InstanceId::new("n1").expect("a valid name"),
             epoch: self.epoch,
@@ -298,6 +297,7 @@ impl StepsRunner {
     fn eventual_plan(&self) -> Result<eventual::Plan, Invalid> {
         Ok(eventual::Plan {
             steps: eventual::check(&self.request())?,
+            lock_timeout: Duration::from_secs(30),
             step_timeout: Duration::from_secs(10),
             backoff: backoff(),
         })

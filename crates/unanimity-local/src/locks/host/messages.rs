@@ -30,6 +30,9 @@ pub(super) enum Operation {
     ReleaseAll {
         requester: RequesterId,
     },
+    ReleaseOrphaned {
+        requester: RequesterId,
+    },
     Renew {
         lock_id: LockId,
         lease: Duration,

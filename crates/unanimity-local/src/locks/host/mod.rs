@@ -147,9 +147,8 @@ impl LockManager for HostLockManager {
 
     /// Orphaned locks are in the server's table, and only the server process is notified of them.
     fn release_orphaned(&self, requester: &RequesterId, _: Owner) {
-        if let Some(server) = self.shared.server() {
-            server.release_orphaned(requester);
-        }
+        let operation = Operation::ReleaseOrphaned { requester: requester.clone() };
+        self.submit(operation, LockReply::new(drop), boolean);
     }
 
     fn keeps_orphaned(&self) -> bool {

@@ -265,6 +265,10 @@ impl LockServer {
                 self.release_orphaned(&requester);
                 local.release_all(&requester, reply_as(Output::Count, answer));
             }
+            Operation::ReleaseOrphaned { requester } => {
+                self.release_orphaned(&requester);
+                reply_as(Output::Boolean, answer).send(Ok(true));
+            }
             Operation::Renew { lock_id, lease } => {
                 local.renew(&lock_id, lease, reply_as(Output::Boolean, answer));
             }

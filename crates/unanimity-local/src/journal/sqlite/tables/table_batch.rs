@@ -36,7 +36,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::workflow::run::Kept;
-use crate::protocol::lock_plan::locks_of;
+use crate::protocol::lock_plan::recorded_locks;
 
 /// Builds the statement that writes a coordination's row, with one optional column.
 macro_rules! upsert_sql {
@@ -392,7 +392,7 @@ fn write_locks(connection: &Connection, stored: &StoredCoordination, tokens: &[u
          VALUES (?1, ?2, ?3, ?4, ?4, ?5, ?6, ?5, ?7)",
     )?;
     let acquired_at = stored.created_at.to_rfc3339();
-    for (lock, token) in locks_of(&stored.request).iter().zip(tokens) {
+    for (lock, token) in recorded_locks(&stored.request, tokens.len()).iter().zip(tokens) {
         statement.execute(params![
             LockId::new(&lock.resource, lock.mode, *token).as_str(),
             lock.resource.as_str(),
