@@ -1,6 +1,7 @@
 """Callers that pass the same `requester_id`, and journals that use the same coordination id."""
 
 import asyncio
+import inspect
 import random
 import threading
 from contextlib import AsyncExitStack
@@ -128,6 +129,23 @@ async def test_the_lock_of_a_finished_task_is_granted_to_no_other_caller(manager
     assert not await asyncio.create_task(try_lock(manager, resource, X, NAME))
     assert not await try_lock(manager, resource, S, NAME)
     assert await manager.release_all(NAME) == 2
+
+
+async def test_only_the_task_that_requested_it_upgrades_the_lock_of_a_finished_task(managers):
+    manager, resource = managers[0], fresh()
+
+    async def request(mode):
+        return bool(await asyncio.shield(manager.acquire_lock(resource, mode, NAME, 0)))
+
+    assert await request(S)
+    assert not await asyncio.create_task(request(X))
+    assert await request(X)
+    assert not await request(X)
+    assert await manager.release_all(NAME) == 2
+    # Requests that it makes before it has the lock may be those of different callers.
+    first, second = (asyncio.shield(manager.acquire_lock(resource, it, NAME, 0.2)) for it in (S, X))
+    assert bool(await first) != bool(await second)
+    assert inspect.iscoroutinefunction(manager.acquire_lock)
 
 
 async def test_namesakes_are_in_a_deadlock_only_if_one_caller_closes_the_cycle(managers, callers):

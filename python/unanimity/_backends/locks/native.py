@@ -38,6 +38,7 @@ from ..._types import LockType
 from . import ActiveLock, Deadlock, IDistributedLockManager, LockAcquisitionResult, LockInfo
 from .block_locks import LentLock
 from .holders import Holders
+from .owners import notes_origin
 from .releasing import retry_release
 from .waits import ON_WAIT
 
@@ -177,6 +178,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
     # ---- locking ----------------------------------------------------------------------------
 
+    @notes_origin
     async def acquire_lock(
         self,
         resource_id: str,
@@ -267,6 +269,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """
         return Holding(self, (resource_id, lock_type, requester_id), timeout_seconds, lease_seconds)
 
+    @notes_origin
     async def acquire_many(
         self,
         wishes: Iterable[tuple[str, LockType | str]],
@@ -485,7 +488,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         return f"{type(self).__name__}({state})"
 
 
-_OWN_METHODS = {name: vars(NativeLockManager)[name] for name in ("acquire_many", "release_lock")}
+_OWN_METHODS = {name: getattr(NativeLockManager, name) for name in ("acquire_many", "release_lock")}
 
 
 async def _rows_of(answer: _engine.Rows | asyncio.Future[_engine.Rows]) -> list[Any]:

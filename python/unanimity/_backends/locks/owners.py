@@ -3,7 +3,8 @@
 The lock servers treat requests with one name and different owners as different requesters
 (`protocol/lock_table/owners.rs`). Invariant: a request gets the owner of a lock on the same
 resource only if that lock was acquired by the same task or thread, or by a task that started it
-while holding the lock.
+while holding the lock. The exception is an upgrade by a task that has requested both locks through
+other tasks, as with `wait_for`.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from __future__ import annotations
 import os
 from asyncio import current_task
 from collections import defaultdict
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextvars import ContextVar
+from functools import update_wrapper
 from itertools import count
 from threading import Thread, current_thread
-from typing import Any
+from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from ..._base.formatting import enum_value
@@ -23,6 +25,7 @@ from ..._runtime.attempt import CURRENT, Attempt
 from ..._runtime.loop_thread import waiting_thread
 
 _numbers = count()
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 
 IS_FOR_ENGINE = ContextVar("unanimity_lock_for_engine", default=False)
 """Set while the engine calls a custom manager, which may pass the request on to a built-in one.
@@ -70,6 +73,31 @@ class _Caller:
 _lineage: ContextVar[tuple[tuple[_Caller, int], ...]] = ContextVar("unanimity_callers", default=())
 
 
+# The task that last looked up a locking method, and when. Another task may run the coroutine.
+_origin: ContextVar[tuple[ref[Any] | None, int]] = ContextVar("unanimity_origin", default=(None, 0))
+
+
+class _NotesOrigin:
+    """A method that sets `_origin`. Unlike a wrapper, it remains a coroutine function."""
+
+    def __init__(self, method: Any) -> None:
+        self._bind = method.__get__
+        update_wrapper(cast(Any, self), method)
+
+    def __get__(self, manager: object, kind: type | None = None) -> Any:
+        try:
+            task = current_task()
+        except RuntimeError:
+            task = None
+        _origin.set((None if task is None else ref(task), next(_numbers)))
+        return self._bind(manager, kind)
+
+
+def notes_origin(method: _Method) -> _Method:
+    """Let a task upgrade a lock that it has requested with this method through another task."""
+    return cast(_Method, _NotesOrigin(method))
+
+
 class _Owner:
     """The requests that a lock server treats as those of one requester."""
 
@@ -85,7 +113,7 @@ class _Owner:
 class Claim:
     """A request for one lock, until it fails or its lock ends."""
 
-    __slots__ = ("caller", "mode", "name", "number", "owner", "resource")
+    __slots__ = ("caller", "granted", "mode", "name", "number", "origin", "owner", "resource")
 
     def __init__(
         self, names: tuple[str, Any, str], caller: _Caller, owner: _Owner, number: int
@@ -93,10 +121,22 @@ class Claim:
         """Take the resource, the mode and the requester's name."""
         self.resource, self.mode, self.name = names
         self.caller, self.owner, self.number = caller, owner, number
+        self.origin, self.granted = _origin.get()[0], number
 
     def is_of(self, caller: _Caller, ancestors: dict[_Caller, int]) -> bool:
         """Whether a caller has made the claim, or was started under it."""
         return self.caller is caller or self.number <= ancestors.get(self.caller, -1)
+
+    def is_upgradable(self) -> bool:
+        """Whether the origin of the current request has got this weak lock from a finished task."""
+        origin, number = _origin.get()
+        return (
+            origin is not None
+            and origin is self.origin
+            and number > self.granted
+            and self.caller.has_finished()
+            and enum_value(self.mode) != "exclusive"
+        )
 
 
 def has_claims() -> bool:
@@ -144,6 +184,7 @@ class Owners:
             if lock_id is None:
                 self._drop(claim)
             else:
+                claim.granted = next(_numbers)
                 self._of_name.setdefault(claim.name, {})[lock_id] = claim
                 self._of_resource.setdefault((claim.name, claim.resource), {})[lock_id] = claim
 
@@ -201,12 +242,11 @@ class Owners:
         name: str,
     ) -> _Owner | None:
         """Return the owner of earlier claims with this name, if the request belongs to it."""
-        held = [
-            claim
-            for resource, _ in wishes
-            for claim in self._of_resource.get((name, resource), {}).values()
-            if claim.is_of(caller, ancestors)
-        ]
+        held = []
+        for resource, _ in wishes:
+            claims = self._of_resource.get((name, resource), {}).values()
+            barred = {it.owner for it in claims if not it.is_upgradable()}
+            held += [it for it in claims if it.is_of(caller, ancestors) or it.owner not in barred]
         for owner in dict.fromkeys(
             [*(it.owner for it in held), *self._related(caller, ancestors, name)]
         ):
