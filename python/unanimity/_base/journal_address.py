@@ -31,12 +31,14 @@ def checked_journal(journal: object) -> str:
 
 
 # Malformed PostgreSQL addresses: a scheme that lacks its colon or a slash, a key=value list that
-# cannot be parsed, a bare user:password@host, or a URL after quotes or a prefix such as `jdbc:`.
+# cannot be parsed or has semicolons, a bare user:password@host, or a URL after quotes or a prefix
+# such as `jdbc:`.
 _ADDRESS = re.compile(
     r"^[\s\"']*postgres(ql)?(\+\w+)?(://|:?/)"
     r"|^[^/\\]*\w\w://"
     r"|^[\"']?(\s*\w+\s*=\s*\S+)*\s*\b(host|hostaddr|dbname|password|service)\s*=\s*\S"
     r"|^[^/\\\s]+:[^/\\]*@[^/\\]"
+    r"|(?i:;\s*(server|host|port|database|user ?(id|name)|password|pwd)\s*=)"
 )
 
 

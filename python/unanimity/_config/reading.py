@@ -106,6 +106,9 @@ class ConfigReader:
             self._read_section(path, node, origin)
         elif _is_misindented(name):
             self._report(origin, name.strip(), *_MISINDENTED)
+        elif ":" in name:
+            # What follows the colon may be a secret.
+            self._report(origin, path.partition(":")[0], "has no space after its colon", "add one")
         else:
             self._report(origin, path, "is unknown", _suggestion(section, name))
 

@@ -36,7 +36,11 @@ def value_of(key: Key, node: Node, environment: dict[str, str] | None) -> Any:
         return [_item(key, item, environment) for item in node.value]
     try:
         value = _scalar(key, node, _expanded(key.kind, node, environment))
-        return with_home(value) if value and key.kind.path_in == "files" else value
+        if not value or key.kind.path_in != "files":
+            return value
+        if "-----BEGIN" in value:
+            raise InvalidValue("is the content of a PEM file", "specify the path of that file")
+        return with_home(value)
     except ValueError as error:
         raise InvalidValue(*error.args) from None
 
@@ -49,7 +53,9 @@ def _expanded(kind: Kind, node: Node, environment: dict[str, str] | None) -> str
     if environment is not None and "${" in written:
         text, written = substituted(written, environment), written_part(written, environment)
     find = PLACEHOLDER.match if kind.path_in else PLACEHOLDER.fullmatch
-    if kind.is_strict and find(written.strip()):
+    # A secret in an argument may well come from a variable.
+    is_checked = kind.is_strict and (environment is not None or kind.secrecy != "secret")
+    if is_checked and find(written.strip()):
         raise InvalidValue(
             f"{'begins with' if kind.path_in else 'is'} a placeholder that is not expanded",
             "write ${NAME} to insert an environment variable; $NAME, $(NAME), {{ NAME }} and "

@@ -39,8 +39,18 @@ def _journal(config: CoordinationConfig) -> None:
         _engine.postgres_schemas(journal, "the journal")
     elif Path(journal).is_dir():
         raise ConfigError(f"the journal {journal} is a folder", hint="name a file in that folder")
+    elif _is_another_file(journal):
+        raise ConfigError(f"{journal} is not a journal", hint="set journal to another path")
     elif not (folder := Path(journal).parent).is_dir() and not _is_created(folder, config):
         raise ConfigError(f"the journal's folder {folder} does not exist", hint="create it first")
+
+
+def _is_another_file(journal: str) -> bool:
+    try:
+        with Path(journal).open("rb") as file:
+            return file.read(16) not in (b"", b"SQLite format 3\0")
+    except OSError:
+        return False
 
 
 def _is_created(folder: Path, config: CoordinationConfig) -> bool:
@@ -57,6 +67,9 @@ def _authentication(config: CoordinationConfig) -> None:
 def _node(config: CoordinationConfig) -> None:
     if (node := consensus_of(config)) is not None:
         node._native.check()
+        folder = Path(node.data_dir or "")
+        if file := next((it for it in (folder, *folder.parents) if it.is_file()), None):
+            raise ConfigError(f"{file} is a file", hint="set data_dir to a folder")
 
 
 def _locks(config: CoordinationConfig) -> None:

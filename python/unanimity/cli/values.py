@@ -11,6 +11,8 @@ from pathlib import Path
 
 from .._base.arguments import TEXT_MAX
 from .._base.formatting import is_blank
+from .._base.paths import absolute_path, literal_path
+from .._exceptions import ConfigError
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 _SECONDS_MAX = 365_000 * 86_400.0
@@ -123,4 +125,9 @@ def address(text: str) -> str:
             "the password is redacted as ***; replace it with the real one, or use env:NAME or "
             "@FILE"
         )
+    if text.startswith("~") or literal_path(text) != text:
+        try:
+            return absolute_path(text, "the address")
+        except ConfigError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
     return text

@@ -209,6 +209,8 @@ SPELLINGS = (
     "jdbc:postgresql://127.0.0.1:PORT/db?user=ann&password=PW",
     "ann:PW@postgresql://127.0.0.1:PORT/db",
     "${UNSET:postgresql://ann:PW@127.0.0.1:PORT/db}",
+    "Host=127.0.0.1;Port=PORT;Username=ann;Password=PW",
+    "ann:PW@127.0.0.1",
     "${UNSET-PW}",
     "${UNSET:-PW",
 )

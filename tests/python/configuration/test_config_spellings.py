@@ -219,6 +219,9 @@ REJECTED = {
     "quotes": {"journal": f'"postgresql://{ONE}/shop"'},
     "missing folder": {"journal": "missing/shop.db"},
     "folder": {"journal": "."},
+    "other file": {"journal": "F"},
+    "file as folder": {**NODE, "data_dir": "F/raft"},
+    "semicolons": {"journal": "Host=db;Username=ann"},
     "option": {"journal": f"postgresql://{ONE}/shop?sslmode=sometimes"},
     "no address": {"database": {"connection_string": "shop"}},
     "locks": {"lock_manager": {"backend": "postgres", "postgres": {"connection_string": "shop"}}},
@@ -245,3 +248,23 @@ async def test_the_check_rejects_what_the_start_rejects(case, tmp_path, monkeypa
         async with CoordinationService.from_config("F", {}):
             pass
     assert not caught.value.retryable or "folder" in case
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["secret: !s3cret", "control: {token:s3cret}", "tls: {key: '-----BEGIN KEY----- s3cret'}"],
+)
+def test_a_misplaced_secret_is_not_shown(line):
+    assert "s3cret" not in str(problems_of(f"{ROOT}  {line}\n"))
+
+
+def test_a_secret_in_an_argument_is_literal():
+    assert read(ROOT, {"secret": PLACEHOLDERS[0]}).secret == PLACEHOLDERS[0]
+
+
+async def test_a_command_reads_a_path_as_the_service_does(home):
+    async with CoordinationService({}, journal="~/shop.db"):
+        pass
+    assert run_forked("status", "--journal=~/shop.db").returncode == 0
+    done = run_forked("restore", "--journal=$DATABASE_URL", "shop.bak")
+    assert done.returncode == 2 and "placeholder" in done.stderr

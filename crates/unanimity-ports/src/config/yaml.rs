@@ -201,7 +201,16 @@ impl<'a> Tree<'a> {
             Shape::Map(_) => (self.section(index, path)?, "tag:yaml.org,2002:map"),
         };
         if let Some(tag) = tag.as_ref().filter(|it| *it != usual_tag) {
-            self.report(line, path, format!("has the tag {tag}"), "remove the tag");
+            // A local tag may be a password that lacks its quotes.
+            let (message, hint) = if tag.starts_with('!') {
+                (
+                    "has a tag".to_owned(),
+                    "remove it, or put quotes around a string that starts with !",
+                )
+            } else {
+                (format!("has the tag {tag}"), "remove the tag")
+            };
+            self.report(line, path, message, hint);
         }
         self.open.pop();
         Ok(Node { content, line })

@@ -21,6 +21,7 @@ from ..._base.batches import batches, batches_by_size
 from ..._base.contexts import contextmanager
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
+from ..._base.paths import absolute_path
 from ..._exceptions import ConfigError
 from ..._values.capture import snapshot
 from ..lazy_client import Client, checked_text
@@ -473,7 +474,7 @@ def _bytes_of(record: tuple[str, dict[str, Any]]) -> int:
 
 def _connect(package: Any, location: str) -> Any:
     if "://" not in location:
-        return package.PersistentClient(path=location)
+        return package.PersistentClient(path=absolute_path(location, "client"))
     from urllib.parse import urlsplit
 
     url = urlsplit(location)

@@ -15,6 +15,7 @@ from typing import Any
 from ..._base.contexts import contextmanager
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
+from ..._base.paths import absolute_path
 from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
 from ..operations import AddOperation, GraphOperations
@@ -78,7 +79,8 @@ class LadybugStore(StagedDuties):
                 raise ConfigError(
                     f"database must be a file path or a ladybug.Database, got {database!r}"
                 )
-            if os.path.realpath(path) == os.path.realpath(staging):
+            database = absolute_path(path, "database")
+            if os.path.realpath(database) == os.path.realpath(staging):
                 raise ConfigError(f"database and staging are both {path!r}; use two files")
         self._shared = shared_database(package, database)
         super().__init__(staging_at(staging, name), name)

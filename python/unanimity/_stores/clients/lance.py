@@ -16,6 +16,7 @@ from typing import Any, Literal
 from ..._base.batches import batches, batches_by_size
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
+from ..._base.paths import absolute_path
 from ..._exceptions import ConfigError, InvalidRequest
 from ..lazy_client import checked_text
 from ..operations import AddOperation, VectorOperations
@@ -96,7 +97,7 @@ class LanceStore(PointStore):
         if distance not in _DISTANCES:
             raise ConfigError(f"distance must be one of {', '.join(_DISTANCES)}, got {distance!r}")
         self._distance, self._columns = distance, _checked_columns(columns or {})
-        self._folder = Path(folder).expanduser().resolve()
+        self._folder = Path(absolute_path(os.fspath(folder), "folder")).resolve()
         self._table = LanceTable(
             self._folder,
             table,

@@ -25,7 +25,7 @@ from typing import Any
 from ..._base.batches import batches, batches_by_size
 from ..._base.extras import needed
 from ..._base.module_names import keep_module_name
-from ..._base.paths import exists
+from ..._base.paths import absolute_path, exists
 from ..._exceptions import ConfigError, InvalidRequest
 from ..._values.capture import snapshot
 from .. import PrepareRequest, PrepareResult
@@ -589,7 +589,7 @@ def _client_options(client: str | os.PathLike[str]) -> dict[str, str]:
     location = os.fspath(client)
     if location == ":memory:":
         return {"location": location}
-    return {"url": location} if "://" in location else {"path": location}
+    return {"url": location} if "://" in location else {"path": absolute_path(location, "client")}
 
 
 def _is_local(client: Any) -> bool:

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use crate::config::without_secrets;
 use crate::model::ids::ID_CHARACTERS_MAX;
 
 /// A node's id and address.
@@ -45,7 +46,7 @@ impl FromStr for PeerAddress {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let wrong = |why| AddressError { text: text.to_owned(), why };
+        let wrong = |why| AddressError { text: without_secrets(text), why };
         let (id, address) = match text.split_once('=') {
             Some((id, address)) => (Some(id.trim()), address.trim()),
             None => (None, text.trim()),
