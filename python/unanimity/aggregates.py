@@ -534,7 +534,7 @@ class Aggregates(Generic[_Aggregate]):
 
         remedy = f"decorate {kind}.__init__ with @event, so that its arguments are stored"
         try:
-            others, times = differing_attributes(vars(aggregate), load)
+            others = differing_attributes(vars(aggregate), load)
         except Exception as error:
             # `get` will raise it too, and a program may only append.
             _logger.warning("the %s %r cannot be loaded: %r; %s", kind, stream_id, error, remedy)
@@ -544,9 +544,6 @@ class Aggregates(Generic[_Aggregate]):
                 f"cannot add the {kind} {stream_id!r}, because it would be loaded with another "
                 f"value in {', '.join(map(repr, others))}; {remedy}"
             )
-        if times:
-            text = "the %s %r will be loaded with another time in %s; %s"
-            _logger.warning(text, kind, stream_id, ", ".join(map(repr, times)), remedy)
 
     async def save(self, *aggregates: _Aggregate) -> None:
         """Store the events that these objects have recorded since they were loaded or last saved.

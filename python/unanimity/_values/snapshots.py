@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import time
 from typing import Any
 
 from .._exceptions import InvalidRequest
 from .compare import is_same
 from .kinds.objects import fields_of
-from .kinds.real_dates import real
 from .limits import check_limits, parts_of
 from .problems import Problem
 from .recording import WORKFLOWS, exact, recording
@@ -38,10 +36,8 @@ def read_attributes(record: Any) -> dict[str, Any] | None:
     return attributes
 
 
-def differing_attributes(
-    saved: dict[str, Any], load: Callable[[], dict[str, Any]]
-) -> tuple[list[str], list[str]]:
-    """Return the names that `load` gives other values, and those that differ only in their times.
+def differing_attributes(saved: dict[str, Any], load: Callable[[], dict[str, Any]]) -> list[str]:
+    """Return the names that `load` gives other values.
 
     Skips what is not state: a value that cannot be recorded, that is None after the load, as an
     injected collaborator is, or that differs between two loads.
@@ -50,9 +46,7 @@ def differing_attributes(
     own = _records({name: it for name, it in saved.items() if name in first})
     names = [it for it in own if not is_same(own[it], first[it])]
     second = _records(load()) if names else {}
-    names = [it for it in names if it in second and is_same(first[it], second[it])]
-    times = [it for it in names if is_same(_without_times(own[it]), _without_times(first[it]))]
-    return [it for it in names if it not in times], times
+    return [it for it in names if it in second and is_same(first[it], second[it])]
 
 
 def _records(attributes: dict[str, Any]) -> dict[str, Any]:
@@ -61,17 +55,6 @@ def _records(attributes: dict[str, Any]) -> dict[str, Any]:
         with suppress(InvalidRequest):
             records[name] = WORKFLOWS.record(value, ANY, "an attribute", name)
     return records
-
-
-def _without_times(record: Any) -> Any:
-    if isinstance(record, Tagged):
-        inner = _without_times(record.plain())
-        return None if inner is None else [record.tag, inner]
-    if isinstance(record, dict):
-        return {key: _without_times(it) for key, it in record.items()}
-    if isinstance(record, (list, tuple)):
-        return list(map(_without_times, record))
-    return None if isinstance(record, (real.date, time)) else record
 
 
 def _may_have_lost_its_class(value: Any) -> bool:

@@ -189,10 +189,10 @@ async def test_an_aggregate_that_would_load_differently_is_not_added(kind, name)
         assert await service.read_stream("one") == []
 
 
-async def test_collaborators_and_generated_values_are_ignored_and_times_are_logged(caplog):
+async def test_collaborators_and_generated_values_are_ignored_but_times_are_not(caplog):
     async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
         tickets = Aggregates(service, Ticket, "audit")
         await tickets.add("one", Ticket(mailer="smtp"))
         assert not caplog.records
-        await tickets.add("two", Ticket(due=date(2031, 1, 1)))
-        assert "another time in 'dates'" in caplog.text
+        with pytest.raises(InvalidUse, match="another value in 'dates'"):
+            await tickets.add("two", Ticket(due=date(2031, 1, 1)))
