@@ -68,6 +68,9 @@ class Largest(IStorageStore):
         self.store_name = "largest"
         self.amount = 0
 
+    def clear(self) -> None:
+        self.amount = 0
+
     async def apply_event(self, event: Event) -> None:
         if event.event_type == "deposited":
             self.amount = max(self.amount, event.data["amount"])
@@ -86,18 +89,10 @@ async def append(
     return tx.result
 
 
-async def all_events(service: CoordinationService, account: str) -> list[Event]:
-    """Read the entire stream, which `read_stream` returns in pages of 1000."""
-    events: list[Event] = []
-    while part := await service.read_stream(account, from_version=len(events) + 1):
-        events += part
-    return events
-
-
 async def withdraw(service: CoordinationService, account: str, amount: int) -> bool:
     """Withdraw if the balance is sufficient, and retry on a version conflict."""
     while True:
-        events = await all_events(service, account)
+        events = await service.read_stream(account)
         held = sum(SIGNS[event.event_type] * event.data["amount"] for event in events)
         if held < amount:
             return False
@@ -123,7 +118,7 @@ async def main(work: Path) -> None:
         for event in await service.read_stream(account):
             print(f"{event.stream_id} {event.version}: {event.event_type} {event.data['amount']}")
         print("balance:", balances.of(account))
-        await service.rebuild_projection("largest")
+        await service.rebuild_projection("largest", clear=largest.clear)
         print("largest deposit:", largest.amount)
         (work / f"{account}.done").touch()
 

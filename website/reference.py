@@ -127,7 +127,8 @@ PAGES = (
         _names(
             "unanimity",
             "InProcessEventBus JournalEventBus PostgresEventBus NatsEventBus RabbitMqEventBus "
-            "Subscription ParkedEvent Event Snapshot ProjectionRecord CoordinationEventHandler "
+            "Subscription ParkedEvent Event Snapshot SqlProjection ProjectionRecord "
+            "CoordinationEventHandler "
             "IEventBus",
         )
         + _names("unanimity.aggregates", "Aggregates event new_events upcast"),

@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from ._backends.locks.views import LockTable, WaitGraph
     from ._config import ConfigProblem, ConfigSetting, CoordinationConfig
     from ._coordination.plan import CoordinationPlan, StorePart
+    from ._coordination.projections.sql import SqlProjection
     from ._coordination.saga import Saga, SagaStep
     from ._coordination.transactions.block import Transaction
     from ._governance.comparison.report import Comparison, Difference
@@ -157,6 +158,7 @@ __all__ = [
     "Inspector",
     "Snapshot",
     "ProjectionRecord",
+    "SqlProjection",
     "Comparison",
     "Difference",
     "Erasure",
@@ -330,6 +332,7 @@ _LATE = {
     "StuckWork": "_operate.control.stuck_work",
     "DeadLetter": "_observe.history.steps",
     "Snapshot": "_observe.history.streams",
+    "SqlProjection": "_coordination.projections.sql",
     "ProjectionRecord": "_observe.history.streams",
     "Comparison": "_governance.comparison.report",
     "Difference": "_governance.comparison.report",

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use unanimity::base::reply::{Lost, Reply};
-use unanimity::engine::{Coordinator, EngineError, Options, Ports};
+use unanimity::engine::{Coordinator, EngineError, Options, Ports, ProjectionStatus};
 use unanimity::journal::{Journal, JournalOptions};
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName, StreamId};
 use unanimity::model::outcome::{
@@ -22,6 +22,7 @@ use unanimity::participants::{
     Abilities, DeliveryCall, EventCall, Participant, ParticipantError, PrepareCall,
 };
 
+use crate::support::lock_caller::eventually;
 use crate::support::postgres::PostgresCluster;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -162,7 +163,15 @@ impl Stage {
 
     fn rebuild(&self, store: &str) -> Result<u64, EngineError> {
         let store = StoreName::new(store).unwrap();
-        wait(|reply| self.engine.rebuild_projection(store, reply))
+        wait(|reply| self.engine.stop_projection(store.clone(), reply))?;
+        let find = |is_so: &dyn Fn(&ProjectionStatus) -> bool| {
+            let all = wait(|reply| self.engine.projections(reply)).unwrap();
+            all.into_iter().find(|it| it.projection.store == store && is_so(it))
+        };
+        eventually("the projection is stopped", || find(&|it| it.projection.parked.is_some()));
+        wait(|reply| self.engine.restart_projection(store.clone(), 0, reply))?;
+        let status = eventually("the store has caught up", || find(&|it| it.lag == 0));
+        Ok(status.projection.position)
     }
 }
 
@@ -428,15 +437,14 @@ fn a_projection_is_rebuilt_from_the_first_event_while_others_are_appended() {
         }
         assert_committed(&stage.coordinate("last", Events::on(&["a"])));
         assert_eq!(stage.left.positions().len(), 601);
-        let (sender, rebuilt) = mpsc::channel();
-        let store = StoreName::new("left").unwrap();
-        let reply = Reply::new(move |told| drop(sender.send(told)));
-        stage.engine.rebuild_projection(store, reply);
-        for index in 0..50 {
-            let request = Events { consistency: "eventual", ..Events::on(&["c"]) };
-            stage.coordinate(&format!("meanwhile{index}"), request);
-        }
-        let count = rebuilt.recv_timeout(LONG).unwrap().unwrap();
+        let count = std::thread::scope(|scope| {
+            let rebuilding = scope.spawn(|| stage.rebuild("left"));
+            for index in 0..50 {
+                let request = Events { consistency: "eventual", ..Events::on(&["c"]) };
+                stage.coordinate(&format!("meanwhile{index}"), request);
+            }
+            rebuilding.join().unwrap().unwrap()
+        });
         assert!((601..=651).contains(&count), "{count}");
         assert_committed(&stage.coordinate("end", Events::on(&["c"])));
         let positions = stage.left.positions();

@@ -431,9 +431,14 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             service = this()
             return await service._call_coordinator(Streams.last_position) if service else 0
 
+        def bound(name: str, store: object) -> object:
+            # A `SqlProjection` makes its transactions through this service.
+            for_service = getattr(type(store), "_for_service", None)
+            return store if for_service is None else for_service(store, self, name)
+
         positions = PositionChecks(last_position)
         native = {
-            name: store_for_engine(name, it, group, abort, positions, places.get(name))
+            name: store_for_engine(name, bound(name, it), group, abort, positions, places.get(name))
             for name, it in self.stores.items()
         }
         if self._workflows is not None:

@@ -6,9 +6,10 @@ queue builds up; every timestamp is a timezone-aware UTC datetime.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, cast
 
 from .._base.arguments import checked_text
 from .._base.times import utc_time
@@ -21,8 +22,10 @@ from .inspection import ServiceInspection
 
 if TYPE_CHECKING:
     from .._observe.history.streams import ProjectionRecord, Snapshot
+    from .service import ServiceCore
 
 _EVENTS_PER_PAGE = 256
+_EVENTS_PER_READ = 1_000
 # The long-poll timeout, which lets an iterator notice that it has been closed.
 _LONG_POLL_SECONDS = 5.0
 
@@ -53,19 +56,28 @@ class EventStreams(ServiceInspection):
     """The event stream methods of `CoordinationService`."""
 
     async def read_stream(
-        self, stream_id: str, from_version: int = 0, limit: int = 1000
+        self, stream_id: str, from_version: int = 0, limit: int | None = None
     ) -> list[Event]:
-        """Return up to `limit` events of an event stream in order, starting at `from_version`.
+        """Return the events of an event stream in order, starting at `from_version`.
 
         A stream holds the events that `EVENT_SOURCING` requests have appended for one thing, such
         as an account. An event's version is its number within the stream, starting at 1.
 
         The read sees every event that was appended before the call, by any process that shares the
-        journal.
+        journal. It returns all of them, unless you pass `limit`.
         """
         checked_text(stream_id, "stream_id")
-        first, most = _checked_count(from_version, "from_version"), _checked_count(limit, "limit")
-        return await self._read_events(Streams.read, stream_id, first, most)
+        first = _checked_count(from_version, "from_version")
+        if limit is not None:
+            most = _checked_count(limit, "limit")
+            return await self._read_events(Streams.read, stream_id, first, most)
+        events: list[Event] = []
+        while True:
+            page = await self._read_events(Streams.read, stream_id, first, _EVENTS_PER_READ)
+            events += page
+            if len(page) < _EVENTS_PER_READ:
+                return events
+            first = page[-1].version + 1
 
     async def stream_version(self, stream_id: str) -> int:
         """Return the version of an event stream's last event, or 0 if the stream does not exist.
@@ -160,14 +172,39 @@ class EventStreams(ServiceInspection):
 
         return [ProjectionRecord(*row) for row in rows]
 
-    async def rebuild_projection(self, store_name: str) -> int:
-        """Pass all recorded events to a store's `apply_event` again, starting from the first one.
+    async def rebuild_projection(
+        self, store_name: str, *, clear: Callable[[], object] | EllipsisType | None = ...
+    ) -> int:
+        """Clear a projection's data, and pass all recorded events to it again.
 
-        Use this to rebuild a projection, which is a store that derives its data from events.
+        The call stops the delivery of events to the store in every process, calls `clear`, and
+        then replays the events from the first one. Requests can append events in the meantime. It
+        returns the position of the last event that existed when the replay began, once the store
+        has applied that event. A terminal or a notebook shows its progress.
 
-        Waits until the store has applied every event that existed at the time of the call, and
-        returns the position of the last one. The call does not delete the store's old data. Clear
-        that data first, unless the store's `apply_event` overwrites it.
+        If `clear` raises, or your process dies before `clear` has returned, the projection stays
+        parked until you call this method again. After that point, the replay continues without you.
+
+        Args:
+            store_name: The service's name for the projection.
+            clear: A plain or async function without arguments that deletes the store's data, and
+                any position that your code saves. Pass None if a replay overwrites the data. You
+                can omit it only if the store's `projected_position()` reports no position.
         """
         checked_text(store_name, "store_name")
-        return await self._call_coordinator(Streams.rebuild, store_name)
+        from .projections.rebuild import rebuild
+
+        return await rebuild(cast("ServiceCore", self), store_name, clear)
+
+    async def mark_event_applied(self, store_name: str, position: int) -> bool:
+        """Make a parked projection continue after the event that it could not apply.
+
+        Use this if the store already has the event, or must do without it. To retry the event
+        instead, call `redrive`. Returns False, and changes nothing, unless the projection is parked
+        at `position`, which `projections` reports as `parked_at_position`.
+        """
+        checked_text(store_name, "store_name")
+        at = _checked_count(position, "position")
+        from .projections.rebuild import mark_applied
+
+        return await mark_applied(cast("ServiceCore", self), store_name, at)

@@ -799,6 +799,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     load_snapshot = blocking(_CoordinationService.load_snapshot)
     projections = blocking(_CoordinationService.projections)
     rebuild_projection = blocking(_CoordinationService.rebuild_projection)
+    mark_event_applied = blocking(_CoordinationService.mark_event_applied)
 
     name_keys = plain(_CoordinationService.name_keys)
     compare = blocking(_CoordinationService.compare)

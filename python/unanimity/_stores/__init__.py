@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
-from .answers import is_plain_success
+from .answers import is_failure, is_plain_success
 
 if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup
@@ -444,9 +444,9 @@ class IStorageStore(ABC):
 
         If this method raises, the event is retried. After eight failed attempts, the store is
         parked: it receives no further events until you call
-        `service.redrive("projection:<store_name>")`. If the method raises `Permanent` or returns
-        False, the store is parked immediately. If it raises `ConnectionError`, the event is retried
-        indefinitely.
+        `service.redrive("projection:<store_name>")`. If the method raises `Permanent`, or returns
+        False or an exception, the store is parked immediately. If it raises `ConnectionError`, the
+        event is retried indefinitely.
 
         An event can arrive again after a crash, and all events arrive again if you call
         `service.rebuild_projection`. To avoid applying an event twice, save `event.global_position`
@@ -505,7 +505,7 @@ def _has_succeeded(result: object) -> bool:
 def _has_applied(result: object) -> bool:
     if isinstance(result, (CommitResult, OperationResult)):
         return _has_succeeded(result)
-    return not (isinstance(result, AbortResult) or result is False)
+    return not (isinstance(result, AbortResult) or is_failure(result))
 
 
 # The results that the engine accepts as a success, as in `callbacks/answers.rs`.
@@ -573,7 +573,7 @@ class PythonStore:
             found["apply_event"] = positions.wrap(name, found["apply_event"], read)
         if "apply_event" in found:
             found["apply_event"] = as_projection(name, found["apply_event"])
-        for own in ("_raise_token_floor", "_clear_native"):
+        for own in ("_raise_token_floor", "_clear_native", "_rewind_projection"):
             if (private := getattr(type(store), own, None)) is not None:
                 found[own] = partial(private, store)
         steps = RunningSteps(name, abort)

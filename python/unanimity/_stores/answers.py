@@ -11,8 +11,6 @@ from enum import Enum
 from inspect import iscoroutine
 from typing import Any
 
-from .._base.log import warn_user
-
 _FAILURES = frozenset({"FAILED", "FAILURE", "ERROR", "REJECTED"})
 _FLAGS = ("success", "accepted", "ok")
 _RESULT_FIELDS = frozenset(
@@ -61,20 +59,19 @@ def is_plain_success(answer: Any) -> bool:
 
 
 def is_failure(answer: Any) -> bool:
-    """Whether `apply_event` or a cleanup has returned a failure, and not the store's data."""
-    if not _has_failure_status(answer):
-        return _is_false(answer)
-    if isinstance(answer, (str, Enum)) or type(answer) is tuple:
+    """Whether `apply_event` or a cleanup has returned anything that may mean a failure."""
+    return _is_false(answer) or states_failure(answer)
+
+
+def is_ambiguous(answer: Any) -> bool:
+    """Whether such a value may also be the store's data, so that a retry could repeat an event."""
+    if _is_false(answer) or isinstance(answer, BaseException):
         return True
+    if isinstance(answer, (str, Enum)) or type(answer) is tuple:
+        return False
     names: Any = answer if isinstance(answer, Mapping) else getattr(answer, "_fields", None)
     names = names or getattr(answer, "__dict__", None) or getattr(answer, "__slots__", ())
-    if all(it in _RESULT_FIELDS or str(it).startswith("error") for it in names):
-        return True
-    warn_user(
-        f"a store returned a {type(answer).__name__} that states a failure next to other data, "
-        "which counts as a success; raise an exception on failure, and return None on success"
-    )
-    return False
+    return not all(it in _RESULT_FIELDS or str(it).startswith("error") for it in names)
 
 
 def decision_in(status: object) -> str | None:

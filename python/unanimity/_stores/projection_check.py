@@ -105,5 +105,6 @@ class PositionChecks:
                 "the store was built from another journal and would ignore new events. If the "
                 "journal's path or address is wrong, correct it and restart the service; to keep "
                 "the store's data with this journal, reset its position and call "
-                f"redrive('projection:{name}'); to start over, call rebuild_projection({name!r})"
+                f"redrive('projection:{name}'); to start over, call "
+                f"rebuild_projection({name!r}, clear=...)"
             )

@@ -23,6 +23,7 @@ from typing import Any
 
 from .._engine import make_private_folder
 from .._exceptions import ConfigError, StoreError
+from .._views.progress import Progress
 from .._views.text import text_table
 from . import output
 from ._demo.archive import (
@@ -36,7 +37,6 @@ from ._demo.archive import (
 )
 from .journal import open_journal
 from .output import print_json
-from .progress import Progress
 
 _CHILD_SECONDS_MAX = 300
 _OPEN = frozenset({"initiated", "preparing", "prepared", "committing", "aborting"})

@@ -29,9 +29,9 @@ from .._engine import ERASURE_NOTE_KEY
 from .._exceptions import ConfigError, ConsensusError
 from .._observe.history.export import pages
 from .._observe.history.records import history_filter
+from .._views.progress import Progress
 from .journal import existing_journal, open_journal
 from .output import UsageError, pairs, print_json, say, size, warn
-from .progress import Progress
 from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster
 

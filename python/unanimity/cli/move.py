@@ -18,9 +18,9 @@ from .._base.workflow_names import without_dispatchers
 from .._coordination.older.blocks import Blocks
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
+from .._views.progress import Progress
 from .journal import existing_journal, open_reader
 from .output import UsageError, pairs, report, warn
-from .progress import Progress
 from .raft import client_of, default_arguments
 from .services import CLUSTER, is_in_cluster
 

@@ -17,10 +17,10 @@ from .._base.formatting import count_of, plain
 from .._base.users import user_name
 from .._exceptions import InvalidRequest
 from .._operate.control.workflow_actions import LIMITS, check_override
+from .._views.progress import Progress
 from .._workflows.client.bulk_actions import BulkResult, Selection
 from .._workflows.client.reruns import Answers, note_on_cleanup
 from .output import UsageError, print_json, report, say, warn
-from .progress import Progress
 from .signature import signed_reason
 from .workflows import labels_of, operator_of
 

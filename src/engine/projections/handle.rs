@@ -19,7 +19,7 @@ use crate::model::stream::{Snapshot, StreamEvent};
 use super::super::Coordinator;
 use super::super::core::Core;
 use super::super::error::{EngineError, EngineReply};
-use super::{POLL_INTERVAL, ProjectionStatus};
+use super::{ProjectionStatus, STOPPED};
 use crate::engine::operator::dead_letters::{DeadLetter, Letters};
 
 impl Coordinator {
@@ -62,14 +62,14 @@ impl Coordinator {
     /// Reads the state of each store's projection.
     pub fn projections(&self, reply: EngineReply<Vec<ProjectionStatus>>) {
         let signals = Arc::clone(&self.core.signals);
-        let status = move |projection: Projection| {
-            let trouble = lock(&signals.errors).get(&projection.store).cloned();
-            ProjectionStatus { projection, trouble }
+        let status = move |status: ProjectionStatus| {
+            let trouble = lock(&signals.errors).get(&status.projection.store).cloned();
+            ProjectionStatus { trouble, ..status }
         };
-        let reply = reply.from_answer(move |rows: Result<Vec<Projection>, EngineError>| {
+        let reply = reply.from_answer(move |rows: Result<Vec<ProjectionStatus>, EngineError>| {
             rows.map(|rows| rows.into_iter().map(status).collect())
         });
-        self.query_streams(reply, |streams, reply| streams.projections(reply));
+        self.query_streams(reply, ProjectionStatus::read);
     }
 
     /// Waits up to `max_wait` for events after a global position, from any process.
@@ -132,12 +132,23 @@ impl Coordinator {
         });
     }
 
-    /// Replays all events to the store from the beginning, while new events may still be appended.
-    /// Responds with the position of the last event that existed at the time of the call, once the
-    /// store has reached it.
-    pub fn rebuild_projection(&self, store: StoreName, reply: EngineReply<u64>) {
-        let core = Arc::clone(&self.core);
-        self.core.ports.runtime.spawn_boxed(async move { reply.send(core.rebuild(store).await) });
+    /// Durably stops a projection in every process. It is parked once no call of its store is
+    /// running, and only [`Coordinator::restart_projection`] resumes it.
+    pub fn stop_projection(&self, store: StoreName, reply: EngineReply<()>) {
+        self.restart_projection(store, STOPPED, reply);
+    }
+
+    /// Makes a projection continue with the event after this position, even if it is parked.
+    pub fn restart_projection(&self, store: StoreName, position: u64, reply: EngineReply<()>) {
+        let (signals, name) = (Arc::clone(&self.core.signals), store.to_string());
+        let reply = reply.from_answer(move |row: Result<Option<Projection>, EngineError>| {
+            signals.wake_all();
+            let reason = "no process has ever run a projection for a store with this name; \
+                implement apply_event() on the store, and start a service that uses it";
+            let unknown = || EngineError::CannotProject { store: name, reason: reason.to_owned() };
+            row?.map(drop).ok_or_else(unknown)
+        });
+        self.query_streams(reply, |it, reply| it.restart_projection(store, Some(position), reply));
     }
 
     fn query_streams<T: 'static>(
@@ -191,52 +202,6 @@ fn from_journal(error: JournalError) -> EngineError {
 }
 
 impl Core {
-    async fn rebuild(&self, store: StoreName) -> Result<u64, EngineError> {
-        let streams = self.streams()?;
-        let refused =
-            |reason: String| EngineError::CannotProject { store: store.to_string(), reason };
-        let through =
-            answer_of(|reply| streams.last_position(reply)).await.map_err(from_journal)?;
-        let name = store.clone();
-        let restarted = answer_of(|reply| streams.restart_projection(name, Some(0), reply)).await;
-        let restarted = restarted.map_err(from_journal)?;
-        let Some(restarted) = restarted else {
-            let reason = "no process has ever run a projection for a store with this name; \
-                implement apply_event() on the store, and start a service that uses it";
-            return Err(refused(reason.to_owned()));
-        };
-        self.signals.wake_all();
-        loop {
-            let moved = self.signals.moved.notified();
-            tokio::pin!(moved);
-            moved.as_mut().enable();
-            let rows = answer_of(|reply| streams.projections(reply)).await.map_err(from_journal)?;
-            let Some(row) = rows.into_iter().find(|row| row.store == store) else {
-                return Err(refused("its row in the journal no longer exists".to_owned()));
-            };
-            if row.generation < restarted.generation {
-                return Err(refused(
-                    "its row in the journal was replaced by an older version".to_owned(),
-                ));
-            }
-            if let Some(parked) = row.parked {
-                return Err(refused(format!(
-                    "it is parked at event {}: {}; fix the cause, then redrive \
-                     '{PREFIX}{store}' to resume from there",
-                    parked.position, parked.message
-                )));
-            }
-            if row.position >= through {
-                return Ok(through);
-            }
-            tokio::select! {
-                biased;
-                () = moved => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
-        }
-    }
-
     async fn redrive_projection(&self, operation_id: &str) -> Result<bool, EngineError> {
         let Ok(streams) = self.streams() else { return Ok(false) };
         let rows = answer_of(|reply| streams.projections(reply)).await?;
@@ -264,7 +229,10 @@ fn letter_of(projection: Projection) -> Option<DeadLetter> {
         kind: parked.kind,
         work: Work::Execute,
         attempts: parked.attempts,
-        message: format!("event {}: {}", parked.position, parked.message),
+        message: match parked.position {
+            0 => parked.message,
+            position => format!("event {position}: {}", parked.message),
+        },
         parked_at: parked.at,
         call: None,
         saga: None,

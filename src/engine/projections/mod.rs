@@ -7,6 +7,10 @@
 //! receives the next event only after acknowledging the previous one. A parked projection does not
 //! delay the others.
 //!
+//! A rebuild first stops the projection, by giving it the position [`STOPPED`]. Its owner confirms
+//! that by parking it, which it does only between calls. It then stays parked until it is given
+//! another position.
+//!
 //! The journal reports the changes of other processes: new events and projection progress. Unless
 //! those notifications are sure to arrive, one task also polls on behalf of all others. Invariant:
 //! a task that registers with `Signals` before reading the journal is woken by every later change.
@@ -27,7 +31,7 @@ use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::streams::{Projection, Streams};
-use crate::journal::{Journal, JournalError};
+use crate::journal::{Journal, JournalError, JournalReply};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::protocol::Input;
@@ -46,6 +50,10 @@ const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed journal query.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The position of a projection that a rebuild has stopped. No event follows it. This is a stored
+/// format.
+const STOPPED: u64 = i64::MAX as u64;
+
 /// Notifies tasks that are waiting for events or projections.
 #[derive(Default)]
 pub(crate) struct Signals {
@@ -55,8 +63,6 @@ pub(crate) struct Signals {
     moved_elsewhere: Notify,
     /// Whether the shared watcher for changes by other processes is running.
     is_watched: AtomicBool,
-    /// Signals that one of this process's projections has advanced.
-    pub(crate) moved: Notify,
     /// The stores whose projections are parked.
     parked: Mutex<HashSet<StoreName>>,
     /// The last error of each store whose current event is being retried.
@@ -92,10 +98,34 @@ impl Signals {
 /// The state of a projection, and the reason if it is not advancing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProjectionStatus {
-    /// The projection's row in the journal.
+    /// The projection's row in the journal, with the position 0 if it is stopped.
     pub projection: Projection,
+    /// The number of positions between the projection and the last event.
+    pub lag: u64,
     /// The store's last error, if this process is retrying it.
     pub trouble: Option<String>,
+}
+
+impl ProjectionStatus {
+    /// Reads the state of each store's projection from a journal.
+    pub fn read(streams: &dyn Streams, reply: JournalReply<Vec<Self>>) {
+        streams.progress(reply.from_answer(
+            |found: Result<(u64, Vec<Projection>), JournalError>| {
+                let (last, rows) = found?;
+                let status = |row: Projection| {
+                    let position = applied_through(&row);
+                    let lag = last.saturating_sub(position);
+                    Self { projection: Projection { position, ..row }, lag, trouble: None }
+                };
+                Ok(rows.into_iter().map(status).collect())
+            },
+        ));
+    }
+}
+
+/// The position of the last event that the store is known to have.
+fn applied_through(projection: &Projection) -> u64 {
+    if projection.position == STOPPED { 0 } else { projection.position }
 }
 
 /// The coordinations that are waiting for projections.
@@ -245,7 +275,6 @@ impl EngineState {
 impl Core {
     /// Handles a change that another process has made to a projection.
     pub(crate) fn projection_changed(&self, is_restarted: bool) {
-        self.signals.moved.notify_waiters();
         if is_restarted {
             return self.signals.wake_all();
         }

@@ -14,7 +14,7 @@ use crate::base::sync::lock;
 use crate::base::waits::{RETRIED, UNTIL_RETRY, Waits};
 use crate::journal::streams::{ParkedProjection, Projection, Streams};
 use crate::journal::{Journal, JournalError};
-use crate::model::ids::StoreName;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::step::StepAnswer;
 use crate::model::stream::StreamEvent;
 use crate::participants::{EventCall, Participant};
@@ -22,8 +22,8 @@ use crate::protocol::event_sourcing::{EventDelivery, NextDelivery};
 use crate::protocol::retry::Backoff;
 
 use super::super::core::Core;
-use super::Signals;
 use super::handle::PREFIX;
+use super::{STOPPED, Signals, applied_through};
 
 /// The number of events read per query.
 const PAGE: usize = 256;
@@ -136,6 +136,9 @@ impl Projector {
         if projection.parked.is_some() {
             return Ok(false);
         }
+        if projection.position == STOPPED {
+            return self.confirm_stop().await.map(|()| false);
+        }
         let streams = self.streams()?;
         let events = answer_of(|reply| streams.read_all(projection.position, PAGE, reply)).await?;
         let is_full = events.len() == PAGE;
@@ -185,18 +188,14 @@ impl Projector {
     fn adopt(&mut self, row: Projection) {
         self.signals.set_parked(&self.store, row.parked.is_some());
         self.written = row.position;
-        self.notify_moved(&row);
+        self.report(&row);
         self.owned = Some(row);
-    }
-
-    fn notify_moved(&self, at: &Projection) {
-        self.report(at);
-        self.signals.moved.notify_waiters();
     }
 
     /// Reports a projection's progress to the coordinations that are waiting for it.
     fn report(&self, at: &Projection) {
-        let (store, position, is_parked) = (at.store.clone(), at.position, at.parked.is_some());
+        let (store, position) = (at.store.clone(), applied_through(at));
+        let is_parked = at.parked.is_some();
         if let Some(core) = self.core.upgrade() {
             core.post_work(move |state, core| {
                 state.store_reached(core, store, position, is_parked);
@@ -204,9 +203,65 @@ impl Projector {
         }
     }
 
+    /// Parks a projection that a rebuild has stopped, once its store has forgotten its position.
+    async fn confirm_stop(&mut self) -> Result<(), JournalError> {
+        let rewound = answer_of(|reply| self.participant.rewind_projection(reply)).await;
+        if let Err(error) = rewound {
+            lock(&self.signals.errors).insert(self.store.clone(), error.to_string());
+            return Ok(());
+        }
+        lock(&self.signals.errors).remove(&self.store);
+        let (Some(core), Some(projection)) = (self.core.upgrade(), &mut self.owned) else {
+            return Ok(());
+        };
+        projection.parked = Some(ParkedProjection {
+            position: 0,
+            coordination: CoordinationId::new("unanimity.rebuild").expect("this is a valid id"),
+            kind: "rebuild".to_owned(),
+            attempts: 0,
+            message: "a rebuild has stopped the projection, and its clear has not returned; if \
+                that rebuild has failed or its process has died, call rebuild_projection again"
+                .to_owned(),
+            at: core.clock.now(),
+        });
+        self.write().await?;
+        self.owned.iter().for_each(|parked| self.report(parked));
+        self.signals.set_parked(&self.store, self.owned.is_some());
+        Ok(())
+    }
+
+    /// Whether a store that reads the earlier events itself has applied a page in one call. If not,
+    /// single calls find the event that fails.
+    async fn has_caught_up(&self, events: &[Arc<StreamEvent>]) -> bool {
+        let [_, .., last] = events else { return false };
+        self.participant.catches_up()
+            && !self.is_paused()
+            && matches!(self.call_store(last, 1).await, StepAnswer::Done { .. })
+    }
+
+    fn is_paused(&self) -> bool {
+        self.core.upgrade().is_some_and(|core| core.pauses.of(&self.store).is_some())
+    }
+
+    /// Whether the projection was restarted or taken over since this task last read its row.
+    async fn is_superseded(&self) -> bool {
+        let (Ok(streams), Some(owned)) = (self.streams(), &self.owned) else { return false };
+        let rows = answer_of(|reply| streams.projections(reply)).await.unwrap_or_default();
+        let row = rows.iter().find(|row| row.store == self.store);
+        row.is_some_and(|row| row.generation != owned.generation || row.owner != owned.owner)
+    }
+
     async fn apply_all(&mut self, events: Vec<StreamEvent>) -> Result<(), JournalError> {
+        let mut events: Vec<_> = events.into_iter().map(Arc::new).collect();
+        if self.has_caught_up(&events).await
+            && let (Some(projection), Some(last)) = (&mut self.owned, events.pop())
+        {
+            projection.position = last.position;
+            lock(&self.signals.errors).remove(&self.store);
+            self.owned.iter().for_each(|projection| self.report(projection));
+            return self.write().await;
+        }
         for event in events {
-            let event = Arc::new(event);
             let applied = self.apply(&event).await;
             let Some(projection) = &mut self.owned else { return Ok(()) };
             let Some(applied) = applied else {
@@ -216,7 +271,7 @@ impl Projector {
                 return self.park(&event, attempts, message).await;
             }
             projection.position = event.position;
-            self.owned.iter().for_each(|projection| self.notify_moved(projection));
+            self.owned.iter().for_each(|projection| self.report(projection));
             if Instant::now() >= self.write_at {
                 self.write().await?;
             }
@@ -288,16 +343,24 @@ impl Projector {
     }
 
     /// Calls the store until it has applied the event or the projection must be parked. Returns
-    /// `None` if the engine is closing.
-    async fn apply(&self, event: &Arc<StreamEvent>) -> Option<NextDelivery> {
+    /// `None` if the engine is closing, or if this task no longer owns the projection.
+    async fn apply(&mut self, event: &Arc<StreamEvent>) -> Option<NextDelivery> {
         let mut delivery = EventDelivery::new(self.attempts_max, self.backoff);
         let mut attempt = 0;
-        let subject = || format!("the projection of store '{}'", self.store);
+        let name = self.store.clone();
+        let subject = || format!("the projection of store '{name}'");
         loop {
             if !self.is_running() {
                 return None;
             }
-            if self.core.upgrade().is_some_and(|core| core.pauses.of(&self.store).is_some()) {
+            // A rebuild must not wait for the end of an outage or a pause.
+            if (attempt > 0 || self.is_paused()) && self.is_superseded().await {
+                lock(&self.signals.errors).remove(&self.store);
+                self.waits.clear(&subject());
+                self.owned = None;
+                return None;
+            }
+            if self.is_paused() {
                 tokio::time::sleep(PAUSE_INTERVAL).await;
                 continue;
             }

@@ -316,7 +316,7 @@ def test_a_parked_projection_waits_for_redrive_and_the_others_go_on(
             assert by_name["index"].parked_at_position is None
             with pytest.raises(InvalidRequest, match=r"parked at event 1:") as caught:
                 balances.troubles = [Permanent("no such column")]
-                await service.rebuild_projection("balances")
+                await service.rebuild_projection("balances", clear=None)
             assert caught.value.code == "request.cannot_project"
             assert await service.redrive("projection:balances")
             assert (await service.wait_for("c1", timeout=30)).success
@@ -381,9 +381,8 @@ def test_a_projection_is_rebuilt_while_events_are_appended(make_service: MakeSer
             for index in range(60):
                 await append(service, f"c{index}", deposit("ada", 1), consistency_level="eventual")
             assert (await append(service, "last", deposit("ada", 1))).success
-            balances.seen.clear()
-            balances.sums.clear()
-            rebuilding = asyncio.create_task(service.rebuild_projection("balances"))
+            rebuild = service.rebuild_projection("balances", clear=balances.sums.clear)
+            rebuilding = asyncio.create_task(rebuild)
             for index in range(20):
                 await append(service, f"m{index}", deposit("bob", 1), consistency_level="eventual")
             count = await rebuilding

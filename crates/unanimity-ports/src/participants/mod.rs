@@ -512,6 +512,21 @@ pub trait Participant: Send + Sync {
         reply.send(StepAnswer::Failed { message, retryable: false });
     }
 
+    /// Whether [`Participant::apply_event`] also applies all earlier events that the store lacks.
+    fn catches_up(&self) -> bool {
+        false
+    }
+
+    /// Forgets the position of the last applied event, because a rebuild is about to clear the store.
+    fn rewind_projection(&self, reply: StoreReply<()>) {
+        reply.send(Ok(()));
+    }
+
+    /// Runs a `CREATE TABLE` statement outside a transaction, as MySQL requires.
+    fn create_table(&self, _definition: String, reply: StoreReply<()>) {
+        reply.send(Err(ParticipantError::new("this store creates tables only in a transaction")));
+    }
+
     /// Lists the prepared transactions.
     fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>);
 

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyString};
+use pyo3::types::PyString;
 use unanimity::consensus::{BEGIN_KEY, Begin, DecisionStatus, Verdict};
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::intervention::Contradiction;
@@ -122,6 +122,7 @@ pub(crate) fn acknowledgement_of(
 }
 
 static IS_FAILURE: Class = Class::new("unanimity._stores.answers", "is_failure");
+static IS_AMBIGUOUS: Class = Class::new("unanimity._stores.answers", "is_ambiguous");
 static STATES_FAILURE: Class = Class::new("unanimity._stores.answers", "states_failure");
 static IS_SUCCESS: Class = Class::new("unanimity._stores.answers", "is_plain_success");
 static DECISION_IN: Class = Class::new("unanimity._stores.answers", "decision_in");
@@ -148,8 +149,7 @@ pub(crate) fn done_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
         .or_else(|_| answer.get_item("retryable"))
         .and_then(|may| may.is_truthy())
         .is_ok_and(|may| !may);
-    // A store may return False for an event that it has applied before, so a retry could repeat it.
-    if is_final || answer.is_instance_of::<PyBool>() {
+    if is_final || passes(&IS_AMBIGUOUS, answer) {
         StepAnswer::Failed { message, retryable: false }
     } else {
         StepAnswer::Unknown { message }

@@ -51,6 +51,7 @@ pub(crate) struct PythonStore {
     /// Clears the native store whose methods it overrides.
     clear_native: Option<Arc<Method>>,
     raise_floor: Option<Arc<Method>>,
+    rewind: Option<Arc<Method>>,
     /// Cancels a running step.
     cancel: Arc<Method>,
     /// The operation types that the store can compensate without a `compensation`.
@@ -100,6 +101,7 @@ impl PythonStore {
             forget: method("forget_transactions"),
             clear_native: method("_clear_native"),
             raise_floor: method("_raise_token_floor"),
+            rewind: method("_rewind_projection"),
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
@@ -301,6 +303,15 @@ impl Participant for PythonStore {
         let argument = Argument::Event(Arc::clone(&call.event));
         let argument = self.traced(id, observe::Call::Apply, Some(stream), argument);
         method.call(argument, call.timeout, CallReply::Applied(reply));
+    }
+
+    fn catches_up(&self) -> bool {
+        self.rewind.is_some()
+    }
+
+    fn rewind_projection(&self, reply: Reply<Result<(), ParticipantError>>) {
+        let Some(method) = &self.rewind else { return reply.send(Ok(())) };
+        clean_up(method, Box::new(|py| Ok(pyo3::types::PyTuple::empty(py).unbind())), reply);
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {

@@ -12,6 +12,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::clock::now;
 use unanimity::base::reply::Reply;
+use unanimity::engine::ProjectionStatus;
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
 use unanimity::engine::operator::offline;
@@ -339,6 +340,12 @@ impl JournalReader {
     fn stream_version(&self, py: Python<'_>, stream: &str) -> PyResult<u64> {
         let stream = streams::stream_id(py, stream)?;
         self.query_streams(py, |streams, reply| streams.stream_version(stream, reply))
+    }
+
+    /// The rows for `ProjectionRecord`.
+    fn projections(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let Some(it) = self.journal.streams() else { return streams::projections(py, Vec::new()) };
+        streams::projections(py, wait_for(py, |reply| ProjectionStatus::read(it, reply))?)
     }
 
     /// The position of the last event.

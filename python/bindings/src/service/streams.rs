@@ -13,7 +13,7 @@ use unanimity::model::stream::{Snapshot, StreamEvent};
 use unanimity::model::time::Timestamp;
 
 use crate::errors;
-use crate::threading::futures::{EngineHandle, plain};
+use crate::threading::futures::{EngineHandle, none, plain};
 use crate::values::convert::{Class, from_value, value_or};
 use crate::values::rows::list_of;
 
@@ -49,15 +49,16 @@ fn snapshot(py: Python<'_>, found: Option<Snapshot>) -> PyResult<Py<PyAny>> {
 }
 
 /// The rows for `ProjectionRecord`.
-fn projections(py: Python<'_>, found: Vec<ProjectionStatus>) -> PyResult<Py<PyAny>> {
+pub(crate) fn projections(py: Python<'_>, found: Vec<ProjectionStatus>) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
-    for ProjectionStatus { projection, trouble } in found {
+    for ProjectionStatus { projection, lag, trouble } in found {
         let parked = projection.parked.as_ref();
         list.append((
             projection.store.as_str(),
             projection.position,
             parked.map(|parked| parked.position),
             parked.map(|parked| parked.message.as_str()).or(trouble.as_deref()),
+            lag,
         ))?;
     }
     Ok(list.into_any().unbind())
@@ -65,6 +66,11 @@ fn projections(py: Python<'_>, found: Vec<ProjectionStatus>) -> PyResult<Py<PyAn
 
 pub(crate) fn stream_id(py: Python<'_>, id: &str) -> PyResult<StreamId> {
     StreamId::new(id).map_err(|error| errors::invalid(py, format!("invalid stream_id: {error}")))
+}
+
+fn store_name(py: Python<'_>, name: &str) -> PyResult<StoreName> {
+    StoreName::new(name)
+        .map_err(|error| errors::invalid(py, format!("invalid store_name: {error}")))
 }
 
 #[pymethods]
@@ -152,9 +158,21 @@ impl Streams {
         self.engine.ask(py, future, projections, |engine, reply| engine.projections(reply))
     }
 
-    fn rebuild(&self, py: Python<'_>, store: &str, future: Py<PyAny>) -> PyResult<()> {
-        let store = StoreName::new(store)
-            .map_err(|error| errors::invalid(py, format!("invalid store_name: {error}")))?;
-        self.engine.ask(py, future, plain, |engine, reply| engine.rebuild_projection(store, reply))
+    fn stop_projection(&self, py: Python<'_>, store: &str, future: Py<PyAny>) -> PyResult<()> {
+        let store = store_name(py, store)?;
+        self.engine.ask(py, future, none, |engine, reply| engine.stop_projection(store, reply))
+    }
+
+    fn restart_projection(
+        &self,
+        py: Python<'_>,
+        store: &str,
+        position: u64,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let store = store_name(py, store)?;
+        self.engine.ask(py, future, none, |engine, reply| {
+            engine.restart_projection(store, position, reply);
+        })
     }
 }

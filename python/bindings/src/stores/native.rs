@@ -210,6 +210,15 @@ impl NativeStore {
         Ok(())
     }
 
+    fn create_table(
+        &self,
+        bridge: &Bound<'_, Bridge>,
+        future: Py<PyAny>,
+        definition: String,
+    ) -> PyResult<()> {
+        self.ask(bridge, future, none, |reply| self.store.create_table(definition, reply))
+    }
+
     fn purge(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
         self.ask(bridge, future, none, |reply| self.store.purge(reply))
     }

@@ -36,6 +36,7 @@ _OF_STORES = {
     "unanimity_xids": "xid coordination_id",
     "unanimity_outbox_claims": "position owner",
     "unanimity_prepared": "fenced prepared_at",
+    "unanimity_projections": "name journal position",
     "unanimity_settings": "name value",
     "unanimity_staged": "transaction_id cluster_id store_name statements",
     "memory_erasures": "digest mark erased_at",

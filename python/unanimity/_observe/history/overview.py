@@ -8,7 +8,6 @@ CancelledError and leaves its last output in place.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..._base.formatting import count_of
 from ..._base.module_names import keep_module_name
 from ..._views.model import View
+from ..._views.progress import is_in_notebook
 from ..._views.viewed import Printed, Viewed
 from .views import overview_view
 
@@ -104,10 +104,7 @@ class _Lines:
 
 
 def _screen() -> _Notebook | _Lines:
-    # In a notebook, IPython is always already imported.
-    shell = sys.modules.get("IPython")
-    running = None if shell is None else shell.get_ipython()
-    if running is None or not hasattr(running, "kernel"):
+    if not is_in_notebook():
         return _Lines()
     from IPython.display import display
 

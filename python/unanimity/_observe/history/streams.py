@@ -51,7 +51,8 @@ class ProjectionRecord:
 
     While the service is still retrying that event, `parked_at_position` is None. Once the service
     has given up, `parked_at_position` is the event's position. The store then receives no events
-    until you call `service.redrive("projection:<store_name>")`.
+    until you call `service.redrive("projection:<store_name>")`. While a rebuild is clearing the
+    store, `position` and `parked_at_position` are 0.
 
     Examples:
         >>> class Balances:
@@ -75,6 +76,8 @@ class ProjectionRecord:
     """The `global_position` of the event that the service has stopped retrying, or None."""
     error_message: str | None = None
     """The store's most recent error, if it has failed to apply the next event."""
+    lag: int = 0
+    """How far `position` is behind the journal's last event."""
 
 
 keep_module_name(__name__)

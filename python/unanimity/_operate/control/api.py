@@ -24,7 +24,7 @@ _READING = frozenset(
     (
         *("status", "dead_letters", "locks", "cluster", "stores", "waits", "nodes", "process"),
         *("refusals", "interventions", "count_ended", "stream_version", "last_event", "stalls"),
-        *("census", "states", "alerts", "health", "services", "retention"),
+        *("census", "states", "alerts", "health", "services", "projections", "retention"),
     )
 )
 # These return recorded values with their credentials, which a read-only token must not see.

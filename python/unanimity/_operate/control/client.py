@@ -151,6 +151,10 @@ class ServiceClient:
         """Retry several of the service's parked steps, and return how many were parked."""
         return int(self._call("redrive_steps", steps=[list(it) for it in steps], reason=reason))
 
+    def projections(self) -> list[Any]:
+        """Return the rows for `ProjectionRecord`."""
+        return list(self._call("projections"))
+
     def events(self, after: int, limit: int) -> list[Event]:
         """Read the events of all streams after a position."""
         return [Event(**row) for row in self._call("events", after=after, limit=limit)]

@@ -255,6 +255,10 @@ class ServiceReader:
         """Return the version of a stream's last event; 0 if the stream does not exist."""
         return self._call_coordinator(Streams.version, stream)
 
+    def projections(self) -> list[Any]:
+        """Return the rows for `ProjectionRecord`."""
+        return self._call_coordinator(Streams.projections)
+
     def last_event(self) -> int:
         """Return the position of the last event; 0 if there is none."""
         return self._call_coordinator(Streams.last_position)

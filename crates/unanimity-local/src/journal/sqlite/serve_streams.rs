@@ -103,8 +103,9 @@ impl Streams for SqliteJournal {
                 Err(error) => reply.send(Err(error.at(&writer.path))),
                 Ok(version) if version < snapshot.version => reply.send(Ok(false)),
                 Ok(_) => {
-                    writer
-                        .change(reply, move |tables| event_table::save_snapshot(tables, &snapshot));
+                    writer.change(reply, false, move |tables| {
+                        event_table::save_snapshot(tables, &snapshot)
+                    });
                 }
             }
         });
@@ -136,13 +137,13 @@ impl Streams for SqliteJournal {
     fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
         let instances = self.instances.clone();
         self.submit_streams(reply, move |writer, reply| {
-            writer.change(reply, move |tables| claim(tables, &instances, store));
+            writer.change(reply, false, move |tables| claim(tables, &instances, store));
         });
     }
 
     fn advance_projection(&self, projection: Projection, reply: JournalReply<bool>) {
         self.submit_streams(self.announcing(reply), move |writer, reply| {
-            writer.change(reply, move |tables| advance(tables, projection));
+            writer.change(reply, false, move |tables| advance(tables, projection));
         });
     }
 
@@ -153,7 +154,8 @@ impl Streams for SqliteJournal {
         reply: JournalReply<Option<Projection>>,
     ) {
         self.submit_streams(self.announcing(reply), move |writer, reply| {
-            writer.change(reply, move |tables| restart(tables, &store, position));
+            // A rebuild clears its store once the restart is acknowledged.
+            writer.change(reply, true, move |tables| restart(tables, &store, position));
         });
     }
 }
@@ -163,6 +165,7 @@ impl Writer {
     fn change<T: 'static>(
         &mut self,
         reply: JournalReply<T>,
+        is_durable: bool,
         work: impl FnOnce(&Transaction<'_>) -> Result<T> + Send + 'static,
     ) {
         let path = self.path.clone();
@@ -173,6 +176,9 @@ impl Writer {
                 let transaction = connection.transaction_with_behavior(behavior)?;
                 let answer = work(&transaction)?;
                 transaction.commit()?;
+                if is_durable {
+                    tables.sync()?;
+                }
                 Ok(answer)
             });
             reply.send(done.map_err(|error| error.at(&path)));

@@ -379,6 +379,13 @@ impl<S: SqlParticipant> Participant for S {
         });
     }
 
+    fn create_table(&self, definition: String, reply: StoreReply<()>) {
+        self.store().answer(reply, |store| async move {
+            let created = S::Dialect::last_row(&store, &format!("{definition};SELECT 1")).await;
+            created.map(drop).map_err(|reason| store.error("create a table in", &reason))
+        });
+    }
+
     fn clear(&self, ended: Vec<EndedCoordination>, reply: StoreReply<()>) {
         self.store().answer(reply, |store| async move {
             let failed = |reason: String| store.error("clear", &reason);

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from ...._backends.consensus.views import ClusterStatus
 from ...._base.formatting import duration
 from ...._base.workflow_names import INBOX_STORE, workflows_in
-from ...._exceptions import UnanimityError
+from ...._exceptions import InvalidRequest, UnanimityError
 from ...._observe.health import PROBE_SECONDS
+from ...._observe.history.streams import ProjectionRecord
 from ...._runtime.http_server import Request, Response
 from ...._views.model import Facts, Table, Trouble
 from ..html.actions import actions, pause, resume
@@ -34,6 +35,7 @@ _TIMEOUT_SECONDS = 10.0
 def stores(context: PageContext, frame: Frame) -> Response:
     """Show the stores of each running service, with call statistics."""
     services = context.source.services()
+    projections = _projections(context)
     parts: list[object] = []
     known: dict[str, str | None] = {}
     for owner, service in services.items():
@@ -42,7 +44,7 @@ def stores(context: PageContext, frame: Frame) -> Response:
         except UnanimityError as error:
             parts.append(notice(str(error), is_bad=True))
     if not services:
-        return page(frame, "/stores", "Stores", tag("p", _NO_SERVICE, class_="note"))
+        return page(frame, "/stores", "Stores", tag("p", _NO_SERVICE, class_="note"), projections)
     paused = [
         tag("p", tag("b", store), f" is paused: {reason}")
         for store, reason in known.items()
@@ -55,8 +57,20 @@ def stores(context: PageContext, frame: Frame) -> Response:
     )
     advice = "To hold back the runs of a workflow, pause its queue on the Workflows page."
     notes = [tag("p", advice, class_="note")] if workflows_in(known) else []
+    parts.append(projections)
     parts.append(section("Maintenance", paused, buttons, notes))
     return page(frame, "/stores", "Stores", parts)
+
+
+def _projections(context: PageContext) -> Markup | None:
+    try:
+        records = [ProjectionRecord(*row) for row in context.reader.projections()]
+    except InvalidRequest:
+        # The journal has no tables for events.
+        return None
+    rows = [(tag("b", it.store_name), it.position, it.lag, it.error_message) for it in records]
+    listed = table(("store", "position", "lag", "last error"), rows, "")
+    return section("Projections", listed) if rows else None
 
 
 def _of_service(

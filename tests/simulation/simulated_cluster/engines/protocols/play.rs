@@ -131,7 +131,7 @@ pub(super) fn play(world: &mut World, protocol: Protocol, flaw: Option<Flaw>) {
             network.count("rebuilds");
             let store = StoreName::new(network.pick(&STORES)).unwrap();
             command(world, network.below(count), |it| {
-                it.rebuild_projection(store, Reply::new(drop));
+                it.restart_projection(store, 0, Reply::new(drop));
             });
         }
         schedule.run_due(world);

@@ -1,6 +1,6 @@
-"""A progress bar, shown only on a terminal.
+"""A progress bar, shown only on a terminal or in a notebook.
 
-Invariant: it writes only to stderr, so that stdout contains only the result.
+Invariant: on a terminal it writes only to stderr, so that stdout contains only the result.
 """
 
 from __future__ import annotations
@@ -8,6 +8,12 @@ from __future__ import annotations
 import shutil
 import sys
 import time
+
+
+def is_in_notebook() -> bool:
+    """Whether this process is a notebook's kernel, which has always imported IPython already."""
+    shell = sys.modules.get("IPython")
+    return shell is not None and hasattr(shell.get_ipython(), "kernel")
 
 
 class Progress:
@@ -19,7 +25,9 @@ class Progress:
         self._total = total
         self._done = 0
         self._drawn_at = 0.0
-        self._shows = sys.stderr.isatty()
+        # A notebook shows stderr as an error.
+        self._stream = sys.stdout if is_in_notebook() else sys.stderr
+        self._shows = is_in_notebook() or sys.stderr.isatty()
         self._draw()
 
     def step(self, count: int = 1) -> None:
@@ -36,7 +44,7 @@ class Progress:
         """Draw the bar one last time and end the line."""
         self._draw()
         if self._shows:
-            print(file=sys.stderr)
+            print(file=self._stream)
 
     def _draw(self) -> None:
         if not self._shows:
@@ -46,4 +54,4 @@ class Progress:
         filled = min(width, width * self._done // max(1, self._total))
         bar = "█" * filled + "░" * (width - filled)
         line = f"\r{self._label} {bar} {self._done}/{self._total}"
-        print(line, end="", file=sys.stderr, flush=True)
+        print(line, end="", file=self._stream, flush=True)

@@ -1,0 +1,1 @@
+"""Rebuilds projections, and applies events to SQL stores exactly once."""
