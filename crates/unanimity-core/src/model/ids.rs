@@ -3,6 +3,8 @@
 //! Ids are generated above layer 2, where randomness is allowed. Invariant: a [`CoordinationId`] or
 //! [`StoreName`] is 1 to 128 characters long and contains no NUL.
 
+pub mod generation;
+
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;

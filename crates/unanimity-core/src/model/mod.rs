@@ -3,7 +3,6 @@
 
 pub mod decode;
 pub mod event;
-pub mod generation;
 pub mod ids;
 pub mod intervention;
 pub mod key;

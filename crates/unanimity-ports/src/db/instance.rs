@@ -16,7 +16,7 @@ use super::identity::beside;
 use super::lock_file::LockFile;
 use super::{private, process};
 use crate::base::sync::lock;
-use crate::model::generation::Generation;
+use crate::model::ids::generation::Generation;
 use crate::model::ids::{ClusterId, InstanceId};
 
 /// The suffix appended to the file's name to form the folder's name.

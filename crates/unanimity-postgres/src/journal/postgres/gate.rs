@@ -1,8 +1,9 @@
 //! Keeps the processes of different generations from sharing a journal in PostgreSQL.
 //!
-//! `0003_generation.sql` raises the version, which older releases refuse, and is itself safe against
-//! their processes. The check here comes first, because it changes and locks nothing, and also knows
-//! a process that is reconnecting. Invariant: a killed process delays a start, but never fails it.
+//! `0003_generation.sql` raises the version, which older releases refuse, and fails while one of
+//! their processes is connected. The check here comes first, because it changes and locks nothing,
+//! and also knows a process that is reconnecting. Invariant: a killed process delays a start, but
+//! never fails it.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -180,7 +180,7 @@ fn the_compact_values_of_version_6_keep_their_meaning() {
     assert_eq!(values.get(&Stored::Shared(0)), Some("b".into()));
     assert_eq!(values.get(&Stored::Shared(1)), Some(Value::List(vec![Value::Float(1.5)])));
     let tag = r#"py1:["stored elsewhere",[],[],0]"#;
-    let placeholder = Typed::new(tag, Value::List(vec![request.arguments().unwrap().clone()]));
+    let placeholder = Typed::new(tag, Value::List(Vec::new()));
     assert_eq!(request.without_arguments().arguments(), Some(&Value::from(placeholder)));
 }
 

@@ -34,7 +34,7 @@ pub(super) enum Response {
     /// The call may or may not have taken effect.
     Failed(String),
     OtherCluster,
-    /// The response of a release that does not know these messages.
+    /// The response to a message that the node cannot decode.
     Refused(String),
 }
 

@@ -56,7 +56,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::cluster::{ClusterError, QuorumLost, ReplicaReader};
 use crate::db::private;
-use crate::model::generation::Generation;
+use crate::model::ids::generation::Generation;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
 use crate::protocol::replica::Command;
 

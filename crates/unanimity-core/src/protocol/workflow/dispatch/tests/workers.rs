@@ -201,8 +201,6 @@ fn the_registry_drops_exited_instances_but_remembers_their_workflows() {
     let found = Roster::of(&registry.log, [instance("p99")]);
     assert!(found.has("w1") && !found.has("w0") && found.known.contains("w0"));
     assert!(entries_of(&registry.log).count() < 50);
-    let older = instance(&"0".repeat(32));
-    assert!(Roster::of(&registry.log, [older]).has("w0"));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! [`Generation::CURRENT`], together with the versions of the file journal, the PostgreSQL journal,
 //! a node's data, the cluster's rules and its handshake, by which older releases refuse it.
 
-use super::ids::InstanceId;
+use super::InstanceId;
 
 /// Precedes the letter in an instance id. Before that letter, both places had random digits.
 const MARK: &str = "7772";
