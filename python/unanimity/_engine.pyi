@@ -445,12 +445,13 @@ class EventBus:
     # The settings for each kind are defined in python/bindings/src/events/kinds.rs.
     def __new__(cls, kind: str, settings: dict[str, Any], waits: Waits) -> EventBus: ...
     def publish(self, bridge: Bridge, future: Future[None], event: Mapping[str, Any]) -> None: ...
-    # `selection` is the type and the group. `bounds` is the attempts, concurrency and timeout.
+    # `selection` is the type, the group and `older_events`. `bounds` is the attempts, concurrency
+    # and timeout.
     def subscribe(
         self,
         bridge: Bridge,
         future: Future[EventSubscription],
-        selection: tuple[str | None, str | None],
+        selection: tuple[str | None, str | None, str | None],
         handler: object,
         bounds: tuple[int, int, float, bool, bool],
     ) -> None: ...
@@ -530,6 +531,7 @@ class RaftNode:
 
 @final
 class EventSubscription:
+    def begin(self) -> None: ...
     def unsubscribe(self, bridge: Bridge, future: Future[bool]) -> None: ...
 
 @final

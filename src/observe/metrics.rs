@@ -279,7 +279,7 @@ metrics! {
     EVENTS_UNDER_WAY = "coordination_events_under_way", Kind::Gauge, "", [], Sum,
         "Events that the event bus has not accepted yet.";
     EVENTS_DROPPED = "coordination_events_dropped_total", Kind::Counter, "", [], Sum,
-        "Events that were dropped because the event bus was too slow.";
+        "Events that were dropped because the event bus did not accept them in time.";
     LISTENER_ERRORS = "coordination_listener_errors_total", Kind::Counter, "", ["listener"], Sum,
         "Exceptions raised by a metrics collector or an event bus; `listener` is `metrics` or \
          `bus`.";

@@ -334,6 +334,7 @@ fn events_determine_the_order_and_others_can_subscribe_to_them() {
             attempts_max: 3,
             in_flight_max: 1,
             timeout: LONG,
+            older: None,
         },
         Reply::new(move |answer: Result<SubscriptionId, _>| drop(taken.send(answer))),
     );

@@ -89,6 +89,7 @@ fn check_thread_is_not_blocked(make: impl Fn(Handle) -> Arc<dyn EventBus>) {
         attempts_max: 1,
         in_flight_max: 1,
         timeout: Duration::from_millis(500),
+        older: None,
     };
     call(|reply| bus.subscribe(subscription, reply)).unwrap();
     let (id, kind, stream) = ("1".to_owned(), "happened".to_owned(), "s".to_owned());

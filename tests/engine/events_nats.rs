@@ -89,6 +89,7 @@ fn subscribe(bus: &NatsEventBus, group: Option<&str>, bad: Option<&str>) -> (Sub
         attempts_max: 2,
         in_flight_max: 8,
         timeout: PATIENCE,
+        older: None,
     };
     (answer(|reply| bus.subscribe(call, reply)).unwrap(), seen)
 }

@@ -173,7 +173,7 @@ groups:
         labels:
           severity: medium
         annotations:
-          summary: "The event bus of {{ $labels.instance }} is too slow: {{ $value | humanize }} events were dropped"
+          summary: "The event bus of {{ $labels.instance }} is failing or too slow: {{ $value | humanize }} events were dropped"
           description: "Subscribers miss these events. Coordinations are not affected."
           runbook: docs/operate/alerting.md#by-prometheus-alone
   - name: unanimity-cluster

@@ -23,6 +23,7 @@ from .. import _engine
 from .._backends.consensus import IConsensusService
 from .._backends.events import IEventBus
 from .._backends.events.buses import NativeEventBus
+from .._backends.events.publisher import Publisher
 from .._backends.locks import IDistributedLockManager
 from .._backends.locks.failing_changes import LongWaits
 from .._backends.locks.journal import check_privileges, locks_of_journal
@@ -194,6 +195,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self.consensus: IConsensusService | Any = async_of(consensus_service)
         self.lock_manager: IDistributedLockManager | Any = async_of(lock_manager)
         self.event_bus: IEventBus | Any = async_of(event_bus)
+        self._publisher: Publisher | None = None
         self._service_alerting = alerting_service
         self._is_journal_given = journal is not DEFAULT_JOURNAL
         self._journal = checked_journal(journal)
@@ -465,6 +467,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             for name in it.stores
             for path in it.paths
         ]
+        self._publisher = None if self.event_bus is None else Publisher(self.event_bus)
         self._coordinator = Coordinator(
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,
@@ -476,7 +479,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             },
             consensus=consensus,
             lock_manager=locks,
-            event_bus=self.event_bus,
+            event_bus=self._publisher,
             durable_bus=(
                 self.event_bus._native() if isinstance(self.event_bus, NativeEventBus) else None
             ),

@@ -39,7 +39,10 @@ if TYPE_CHECKING:
 _LOG = logger("unanimity")
 # How long `close` waits for cancelled attempts after the deadline.
 _CLEANUP_SECONDS = 1.0
+# How long the bus has for the last events, even after the deadline.
 _EVENTS_SECONDS = 1.0
+# How long `close` waits for a bus that accepts nothing.
+_STALLED_BUS_SECONDS = 10.0
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
 # The shutdowns that are waiting for the current task to close a store.
@@ -181,16 +184,27 @@ class Shutdown:
             for part in (service._collector_calls, *service._owned_parts, service._workflows):
                 if part is not None:
                     stack.push_async_callback(part.close)
-            stack.push_async_callback(self._wait_for_events)
+            stack.push_async_callback(self._publish_events, service)
             self._journal_closed.result()
 
-    async def _wait_for_events(self) -> None:
-        """Give the bus a moment to accept the events of the last requests."""
-        until = self._loop.time() + _EVENTS_SECONDS
-        while self._coordinator is not None and self._coordinator.events_in_flight():
-            if self._loop.time() >= until:
-                return
-            await asyncio.sleep(0.005)
+    async def _publish_events(self, service: ServiceCore) -> None:
+        """Wait for the bus to accept the remaining events, and drop those that it does not."""
+        coordinator, publisher = self._coordinator, service._publisher
+        if coordinator is None or publisher is None:
+            return
+        began = self._loop.time()
+        publisher.resume()
+        try:
+            while coordinator.events_in_flight():
+                now = self._loop.time()
+                is_late = self._hurried.done() or now >= self._deadline
+                if is_late and now >= began + _EVENTS_SECONDS:
+                    return
+                if min(now - began, publisher.stalled_seconds()) >= _STALLED_BUS_SECONDS:
+                    return
+                await asyncio.sleep(0.005)
+        finally:
+            publisher.close()
 
 
 def _close_observers(service: ServiceCore) -> None:

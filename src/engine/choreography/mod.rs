@@ -168,6 +168,7 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
             attempts_max: u32::MAX,
             in_flight_max,
             timeout: HOP_TIMEOUT,
+            older: None,
         };
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));
     let own_kind = slip::ended_for(core.ports.journal.instance());

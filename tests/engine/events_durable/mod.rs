@@ -225,6 +225,7 @@ fn subscription(group: Option<&str>, handler: Arc<dyn EventHandler>) -> Subscrib
         attempts_max: 3,
         in_flight_max: 8,
         timeout: PATIENCE,
+        older: None,
     }
 }
 

@@ -102,8 +102,6 @@ def test_a_broken_bus_and_collector_change_no_outcome_and_hold_nobody_up(
 def test_the_queue_of_a_hung_bus_is_bounded_and_drops_are_logged(
     make_service: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # The engine cancels a call after 10 s. These calls ignore that, so events are dropped even on a
-    # slow machine.
     bus = Bus("ignores")
     stores = {"left": MemoryStore("left"), "right": MemoryStore("right")}
     most = 10_000
@@ -125,10 +123,11 @@ def test_the_queue_of_a_hung_bus_is_bounded_and_drops_are_logged(
         async with make_service(stores, event_bus=bus, journal="memory:") as service:
             # Each transaction has two events, and the bus never accepts any.
             done = await asyncio.gather(*(worker(service, number, 90) for number in range(64)))
-            assert len(asyncio.all_tasks()) < most + 200
+            assert len(asyncio.all_tasks()) < 200
             bus.is_over.set()
             return sum(done)
 
     assert asyncio.run(scenario()) == 64 * 90
-    assert bus.events.qsize() == most
+    events = [bus.events.get_nowait() for _ in range(bus.events.qsize())]
+    assert len({(it["type"], it["coordination_id"]) for it in events}) == most
     assert any("dropping events" in record.getMessage() for record in caplog.records)

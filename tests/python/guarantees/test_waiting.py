@@ -146,8 +146,6 @@ async def test_a_type_without_a_handler_is_listed(request, tmp_path, kind, caplo
             await until(lambda: "the type VIEWED" in caplog.text)
         await bus.subscribe("VIEWED", handled.put, group="shop")
         await until(lambda: handled.qsize() == 2)
-        await bus.subscribe("order.*", handled.put)
-    assert "patterns are not supported" in caplog.text
 
 
 CLOCK_PROGRAM = """

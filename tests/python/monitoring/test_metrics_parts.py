@@ -126,11 +126,14 @@ def test_pending_events_and_bus_errors_are_counted(
             await reading_when(service.metrics, lambda it: it.value(under_way) == 0)
 
     async def broken() -> None:
-        async with make_service(ledgers, event_bus=Bus(raises=True)) as service:
+        bus = Bus(raises=True)
+        async with make_service(ledgers, event_bus=bus) as service:
             await service.coordinate_transaction(request("t2"))
-            await reading_when(service.metrics, lambda it: it.value(errors, listener="bus") == 2)
+            await reading_when(service.metrics, lambda it: it.value(errors, listener="bus") >= 2)
             done = "coordination_transactions_completed_total"
             assert Reading(service.metrics.render()).value(done, success="True") == 1
+            bus.raises = False
+            bus.gate.set()
 
     asyncio.run(slow())
     asyncio.run(broken())

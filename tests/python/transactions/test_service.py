@@ -419,14 +419,15 @@ def test_a_bus_receives_events_and_a_broken_bus_changes_nothing(
             self.events: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
 
         async def publish_event(self, event: dict[str, Any]) -> None:
-            self.events.put_nowait(event)
             if self.breaks:
                 raise ConnectionError("no bus today")
+            self.events.put_nowait(event)
 
     async def scenario(breaks: bool) -> None:
         bus = Bus(breaks)
         async with make_service(ledgers, event_bus=bus, journal="memory:") as service:
             assert (await service.coordinate_transaction(request("t1"))).success
+            bus.breaks = False
             first = await asyncio.wait_for(bus.events.get(), 30)
             assert (first["type"], first["coordination_id"]) == ("COORDINATION_STARTED", "t1")
             assert first["participating_stores"] == ["left", "right"]

@@ -40,6 +40,19 @@ pub fn check_subscription(bus: &str, request: &SubscribeRequest) -> Result<(), E
     Ok(())
 }
 
+/// The error for a subscription whose older events the group can no longer receive in order.
+pub fn overtaken(bus: &str, request: &SubscribeRequest) -> EventBusError {
+    let group = request.group.as_deref().unwrap_or_default();
+    let kind = request.kind.as_deref().unwrap_or("*");
+    let reason = format!(
+        "group {group:?} cannot receive the stored events of its new type {kind:?} in order, \
+         because it has already received later events of their streams; subscribe with \
+         older_events=\"receive\" to receive them late, or with older_events=\"skip\" to start \
+         with the next event"
+    );
+    EventBusError::Refused { bus: bus.to_owned(), reason }
+}
+
 fn check_name(bus: &str, what: &str, name: &str) -> Result<(), EventBusError> {
     let characters = name.chars().count();
     let reason = match characters {

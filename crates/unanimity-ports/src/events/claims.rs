@@ -84,17 +84,29 @@ pub struct Claims {
     streams_max: usize,
     unreported: HashSet<String>,
     is_ending: bool,
+    /// No stream is claimed while this is false.
+    pub has_begun: bool,
 }
 
 impl Claims {
     pub fn new(streams_max: usize) -> Self {
         let (claimed, unreported) = (HashMap::new(), HashSet::new());
-        Self { claimed, streams_max: streams_max.max(1), unreported, is_ending: false }
+        Self {
+            claimed,
+            streams_max: streams_max.max(1),
+            unreported,
+            is_ending: false,
+            has_begun: true,
+        }
     }
 
     /// How many more streams may be claimed.
     pub fn room(&self) -> usize {
-        if self.is_ending { 0 } else { self.streams_max.saturating_sub(self.claimed.len()) }
+        if self.is_ending || !self.has_begun {
+            0
+        } else {
+            self.streams_max.saturating_sub(self.claimed.len())
+        }
     }
 
     /// How many events to fetch per claimed stream.

@@ -57,6 +57,7 @@ impl Member {
             relay: Mutex::new(None),
             wake,
         });
+        member.claims().has_begun = request.older.is_none();
         // The claims already bound the number of events. Each member of a group gets a different
         // seed.
         let seed = id.0 ^ (u64::from(std::process::id()) << 32);

@@ -8,9 +8,10 @@
 //! 1. **Publish** is acknowledged once the event is as durable as this bus can make it. From then
 //!    on, the event is delivered at least once to every subscribed group, and to each connected
 //!    subscription that has no group. A bus that retains ids deduplicates an event that is
-//!    published again.
+//!    published again. An event with the id of another type is [`BusEvent::renamed`].
 //! 2. **Order**: a group receives the events of a stream in publish order, each one after the
-//!    previous one has been handled or parked. Streams are independent of each other.
+//!    previous one has been handled or parked, whatever their types. Streams are independent of
+//!    each other. [`OlderEvents`] covers a type that is added to a group.
 //! 3. **Groups** are competing consumers: an event is held by exactly one of a group's
 //!    subscriptions at a time, across all processes. A durable bus remembers what a group has
 //!    handled, and retains events that are published while the group has no subscriptions. A
@@ -39,8 +40,11 @@ pub mod trace;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
+
 use crate::base::reply::{Lost, Reply};
 use crate::model::event::CoordinationEvent;
+use crate::model::ids::hex;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
@@ -69,6 +73,22 @@ pub struct BusEvent {
     pub stream: String,
     /// The payload: a map that has the event type under the key "type".
     pub body: Value,
+}
+
+impl BusEvent {
+    /// The event with an id that is derived from its id and its type, for when an event of another
+    /// type already has its id. The mapping must be the same in every process and release.
+    #[must_use]
+    pub fn renamed(&self) -> Self {
+        let id = hex(&Sha256::digest(format!("{}\0{}", self.id, self.kind).as_bytes())[..16]);
+        let mut body = self.body.clone();
+        if let Value::Map(entries) = &mut body
+            && let Some((_, value)) = entries.iter_mut().find(|(key, _)| key == "event_id")
+        {
+            *value = Value::from(id.as_str());
+        }
+        Self { id, kind: self.kind.clone(), stream: self.stream.clone(), body }
+    }
 }
 
 /// An event that is passed to a handler.
@@ -111,6 +131,18 @@ pub trait EventHandler: Send + Sync {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>);
 }
 
+/// What happens to the stored events of a type when a group first subscribes to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OlderEvents {
+    /// The group receives them in order. If it has already received later events of their streams,
+    /// the subscription is rejected.
+    InOrder,
+    /// The group receives them, even after later events of their streams.
+    Receive,
+    /// The group starts with the next event of the type.
+    Skip,
+}
+
 /// A subscription request.
 #[derive(Clone)]
 pub struct SubscribeRequest {
@@ -126,6 +158,9 @@ pub struct SubscribeRequest {
     pub in_flight_max: usize,
     /// The handler timeout.
     pub timeout: Duration,
+    /// Set for a named group that may have several types. On a durable bus, the subscription then
+    /// receives nothing before [`EventBus::begin`], so that the group can first add its other types.
+    pub older: Option<OlderEvents>,
 }
 
 /// Identifies a subscription in this process.
@@ -226,6 +261,9 @@ pub trait EventBus: Send + Sync + 'static {
 
     /// Subscribes, and responds once the subscription is guaranteed to receive all later events.
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>);
+
+    /// Starts the delivery to a subscription that has set [`SubscribeRequest::older`].
+    fn begin(&self, _id: SubscriptionId) {}
 
     /// Cancels a subscription. Responds with false if it does not exist, and otherwise with true
     /// once none of its handlers is running.

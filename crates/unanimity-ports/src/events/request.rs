@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use tokio::runtime::Handle;
 
-use super::check::{check_event, check_subscription};
+use super::check::{check_event, check_subscription, overtaken};
 use super::member::{Member, Wake};
 use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
@@ -65,6 +65,8 @@ impl Request {
 pub enum RequestResult {
     /// The group's id, and the position up to which it has handled all events, if that was read.
     Joined(i64, Option<i64>),
+    /// The group has passed older events of the subscription's type.
+    Overtaken,
     Left,
     Parked(Vec<ParkedEvent>),
     Unclaimed(Vec<Unclaimed>),
@@ -155,6 +157,9 @@ pub trait BusQueue: Send + Sync + 'static {
         match (request, result) {
             (Request::Subscribe(request, reply), RequestResult::Joined(group, ack_floor)) => {
                 reply.send(self.add_member(&request, group, ack_floor, runtime));
+            }
+            (Request::Subscribe(request, reply), RequestResult::Overtaken) => {
+                reply.send(Err(overtaken(self.label(), &request)));
             }
             (Request::Leave(member, reply), RequestResult::Left) => {
                 self.backlog().members.remove(&member.id);
@@ -261,6 +266,14 @@ impl<B: DurableBus> EventBus for B {
         match check_subscription(self.queue().label(), &request) {
             Ok(()) => self.queue().request(Request::Subscribe(request, reply)),
             Err(refusal) => reply.send(Err(refusal)),
+        }
+    }
+
+    fn begin(&self, id: SubscriptionId) {
+        let member = self.queue().backlog().members.get(&id).cloned();
+        if let Some(member) = member {
+            member.claims().has_begun = true;
+            self.queue().wake();
         }
     }
 

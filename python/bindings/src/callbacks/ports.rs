@@ -75,7 +75,7 @@ impl Consensus for PythonConsensus {
 pub(crate) struct ListenerCounts {
     /// The number of events in flight to the bus.
     pub(crate) in_flight: Arc<AtomicUsize>,
-    /// The number of events dropped because too many were in flight.
+    /// The number of events dropped because too many were in flight, or the bus did not accept them.
     pub(crate) dropped: AtomicU64,
     /// The number of exceptions raised by the bus.
     pub(crate) bus_errors: AtomicU64,
@@ -84,9 +84,33 @@ pub(crate) struct ListenerCounts {
 }
 
 impl ListenerCounts {
+    fn end(&self, published: usize, dropped: usize) {
+        self.dropped.fetch_add(dropped as u64, Ordering::Relaxed);
+        self.in_flight.fetch_sub(published + dropped, Ordering::Relaxed);
+    }
+
     /// The number of exceptions raised by the collector.
     pub(crate) fn collector_errors(&self) -> u64 {
         self.collector.as_ref().map_or(0, |collector| collector.errors.load(Ordering::Relaxed))
+    }
+}
+
+/// Lets the Python publisher report what becomes of the events that it has been given.
+#[pyclass(frozen)]
+struct EventCounts(Arc<ListenerCounts>);
+
+#[pymethods]
+impl EventCounts {
+    /// Notes the result of a call to the bus: its error, or None.
+    #[pyo3(signature = (error))]
+    fn attempted(&self, error: Option<String>) {
+        self.0.bus_errors.fetch_add(u64::from(error.is_some()), Ordering::Relaxed);
+        self.0.bus_error.set(error);
+    }
+
+    /// Notes that events are no longer in flight.
+    fn ended(&self, published: usize, dropped: usize) {
+        self.0.end(published, dropped);
     }
 }
 
@@ -95,6 +119,7 @@ pub(crate) struct PythonListeners {
     tally: Arc<Tally>,
     /// The counters for the alert rules, if there are any rules.
     alert_counters: Option<Arc<AlertCounters>>,
+    /// Queues an event in the Python publisher, which retries it.
     publish: Option<Arc<Method>>,
     /// Whether `publish_event` is a built-in one, which takes the trace context out of the body.
     carries_traces: bool,
@@ -112,13 +137,15 @@ impl PythonListeners {
         alert_counters: Option<Arc<AlertCounters>>,
     ) -> PyResult<Self> {
         let publish =
-            bus.map(|bus| Method::of(bridge, bus, "event bus", "publish_event")).transpose()?;
+            bus.map(|bus| Method::of(bridge, bus, "event publisher", "put")).transpose()?;
         let collector = metrics.map(|metrics| Arc::new(Collector::new(bridge, metrics)));
 
         let counts = Arc::new(ListenerCounts { collector, ..ListenerCounts::default() });
-        let method = |name: &str| bus?.get_type().getattr(name).ok();
-        let methods = method("publish_event").zip(method("_publish_traced"));
-        let carries_traces = methods.is_some_and(|(own, built_in)| own.is(&built_in));
+        let mut carries_traces = false;
+        if let Some(bus) = bus {
+            bus.setattr("counts", Py::new(bus.py(), EventCounts(Arc::clone(&counts)))?)?;
+            carries_traces = bus.getattr("is_built_in")?.is_truthy()?;
+        }
         Ok(Self {
             tally: Arc::clone(tally),
             alert_counters,
@@ -169,10 +196,11 @@ impl PythonListeners {
         };
         let counts = Arc::clone(&self.counts);
         let reply = CallReply::Callback(Box::new(move |answer| {
+            // From here on, the publisher accounts for the event.
+            counts.in_flight.fetch_add(1, Ordering::Relaxed);
             drop(permit);
-            counts.bus_error.set(answer.as_ref().err().cloned());
             if let Err(message) = answer {
-                counts.bus_errors.fetch_add(1, Ordering::Relaxed);
+                counts.end(0, 1);
                 tracing::warn!("{message}");
             }
         }));
@@ -183,7 +211,7 @@ impl PythonListeners {
     fn note_dropped(&self) {
         let dropped = self.counts.dropped.fetch_add(1, Ordering::Relaxed) + 1;
         if dropped.is_power_of_two() {
-            tracing::warn!(dropped, "dropping events because the event bus is too slow");
+            tracing::warn!(dropped, "dropping events because the event bus is down or too slow");
         }
     }
 }

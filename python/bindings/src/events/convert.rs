@@ -10,7 +10,7 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::base::waits::Waits;
-use unanimity::events::{BusEvent, ParkedEvent, SubscribeRequest};
+use unanimity::events::{BusEvent, OlderEvents, ParkedEvent, SubscribeRequest};
 use unanimity::model::value::Value;
 
 use super::subscription::PythonHandler;
@@ -76,7 +76,7 @@ fn with_id(body: Value, id: &str) -> Value {
 
 pub(super) fn subscribe_request(
     event_loop: &Arc<Shared>,
-    (kind, group): (Option<String>, Option<String>),
+    (kind, group, older): (Option<String>, Option<String>, Option<String>),
     handler: &Bound<'_, PyAny>,
     (attempts_max, in_flight_max, seconds, is_limit_given, is_ordered): (
         u32,
@@ -101,7 +101,13 @@ pub(super) fn subscribe_request(
         is_ordered,
         waits,
     });
-    Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout: NO_TIMEOUT })
+    let older = group.is_some().then_some(match older.as_deref() {
+        Some("receive") => OlderEvents::Receive,
+        Some("skip") => OlderEvents::Skip,
+        _ => OlderEvents::InOrder,
+    });
+    let timeout = NO_TIMEOUT;
+    Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout, older })
 }
 
 /// Converts parked events to tuples for `ParkedEvent.from_engine`.

@@ -79,14 +79,14 @@ impl EventBus {
     }
 
     /// Subscribes `handler`, and completes the future with an `EventSubscription`. `selection` is
-    /// the event type (None for all types) and the group (None for a private group). `bounds` is
-    /// the maximum number of attempts, the maximum number of concurrent events, and the handler
-    /// timeout in seconds.
+    /// the event type (None for all types), the group (None for a private group) and the option
+    /// `older_events`. `bounds` is the maximum number of attempts, the maximum number of concurrent
+    /// events, and the handler timeout in seconds.
     fn subscribe(
         &self,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
-        selection: (Option<String>, Option<String>),
+        selection: (Option<String>, Option<String>, Option<String>),
         handler: &Bound<'_, PyAny>,
         bounds: (u32, usize, f64, bool, bool),
     ) -> PyResult<()> {

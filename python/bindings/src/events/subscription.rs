@@ -148,6 +148,11 @@ pub(crate) struct EventSubscription(Arc<Subscribed>);
 
 #[pymethods]
 impl EventSubscription {
+    /// Starts the delivery, for which a subscription with a group waits.
+    fn begin(&self) {
+        self.0.bus.begin(self.0.id);
+    }
+
     /// Ends the subscription. Once the last running handler has finished, completes the future with
     /// whether the subscription existed.
     fn unsubscribe(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) {

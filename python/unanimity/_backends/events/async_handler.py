@@ -7,8 +7,8 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
-from ..._base.log import logger
 from ..._engine import Waits
+from ..._exceptions import ConfigError
 from ..._runtime.attempt import AttemptGroup, UserCode
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.cleanup import run_later
@@ -30,13 +30,24 @@ def selected_type(event_type: str) -> str | None:
     """Return the type that a subscription receives, or None for all types."""
     if event_type == "*":
         return None
-    if "*" in event_type or event_type.endswith((".>", ".#")):
-        logger("unanimity").warning(
-            'the subscription to "%s" receives only events with exactly that type, because '
-            'patterns are not supported; subscribe to each type, or to "*"',
-            event_type,
+    words = event_type.split(".")
+    if "*" in event_type or "#" in words or words[-1] == ">":
+        raise ConfigError(
+            f'cannot subscribe to "{event_type}", because patterns are not supported; subscribe '
+            'to each type, or to "*" for all types'
         )
     return event_type
+
+
+def checked_older_events(older_events: object, group: str | None) -> None:
+    """Validate the option `older_events` of a subscription."""
+    if older_events not in (None, "receive", "skip"):
+        raise ConfigError(f'older_events must be "receive", "skip" or None, got {older_events!r}')
+    if older_events == "receive" and group is None:
+        raise ConfigError(
+            'older_events="receive" needs a group, because a subscription without one starts with '
+            "the next event; pass group="
+        )
 
 
 def stream_of(event: dict[str, Any]) -> str:

@@ -8,7 +8,7 @@ loop; passwords never appear in messages.
 from __future__ import annotations
 
 import os
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from ... import _engine
 from ..._base.arguments import checked_count, checked_seconds, checked_text
@@ -20,7 +20,14 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.resource import AsyncResource
 from ..._runtime.trace_context import traced_event
 from . import EventHandler, IEventBus, ParkedEvent, Subscription
-from .async_handler import DEFAULT_ATTEMPTS, after_handlers, async_handler, selected_type
+from .async_handler import (
+    DEFAULT_ATTEMPTS,
+    after_handlers,
+    async_handler,
+    checked_older_events,
+    selected_type,
+)
+from .group_starts import GroupStarts
 from .unordered import Redriver, checked_order
 
 __all__ = ["InProcessEventBus", "JournalEventBus", "NatsEventBus", "PostgresEventBus"]
@@ -45,6 +52,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         self._longest_timeout = 0.0
         self._waits = _engine.Waits()
         self._redrivers: set[Redriver] = set()
+        self._starts = GroupStarts()
 
     # ---- lifecycle --------------------------------------------------------------------------
 
@@ -108,6 +116,7 @@ class NativeEventBus(AsyncResource, IEventBus):
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
         ordered: bool = True,
+        older_events: Literal["receive", "skip"] | None = None,
     ) -> Subscription:
         """Call `handler` for every event of one type, or of all types ("*").
 
@@ -120,7 +129,8 @@ class NativeEventBus(AsyncResource, IEventBus):
         again.
 
         Args:
-            event_type: The "type" of the events to receive, or "*" for all types.
+            event_type: The "type" of the events to receive, or "*" for all types. A pattern such as
+                "order.*" raises ConfigError.
             handler: An async or sync function that takes the event's dict as its argument.
             group: A name for a set of subscriptions that divide the events among themselves, so
                 that each event is handled by one of them. Without a group, a subscription receives
@@ -142,6 +152,11 @@ class NativeEventBus(AsyncResource, IEventBus):
                 that have the same value under their "stream" key wait for it. With False, those
                 later events are delivered without waiting, and the failed event is parked and later
                 retried automatically. You cannot combine False with `attempts`.
+            older_events: What to do with the stored events of `event_type` when `group` subscribes
+                to that type for the first time. By default, the group receives them in order. If it
+                has already received later events of their streams, this call raises EventBusError.
+                With "receive", the group receives them even then. With "skip", it starts with the
+                next event of the type.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -156,12 +171,18 @@ class NativeEventBus(AsyncResource, IEventBus):
             checked_order(ordered, attempts),
         )
         self._longest_timeout = max(self._longest_timeout, bounds[2])
-        selection = (selected_type(kind), group)
+        checked_older_events(older_events, group)
+        selected = selected_type(kind)
         call = async_handler(handler, self._waits)
-        redriver = None if ordered else Redriver(self, *selection, call)
-        native: _engine.EventSubscription = await call_engine(
-            self._native().subscribe, selection, call, bounds
-        )
+        redriver = None if ordered else Redriver(self, selected, group, call)
+        with self._starts.subscribing(group):
+            native: _engine.EventSubscription = await call_engine(
+                self._native().subscribe, (selected, group, older_events), call, bounds
+            )
+        if group is None or selected is None:
+            native.begin()
+        else:
+            self._starts.when_quiet(group, native.begin)
         if redriver is not None:
             redriver.start(self._redrivers)
 
@@ -239,8 +260,8 @@ class JournalEventBus(NativeEventBus):
     An event is on disk by the time `publish_event` returns. The bus keeps it until every group of
     subscriptions has handled it. After that, the bus deletes the event once it is an hour old, or
     is no longer among the last 100,000 events. Until it is deleted, the bus ignores new events with
-    the same "event_id". If a subscribing process dies, another process in the same group takes over
-    its events within a fraction of a second.
+    the same "event_id" and type. If a subscribing process dies, another process in the same group
+    takes over its events within a fraction of a second.
 
     Examples:
         >>> async with JournalEventBus("shop.db") as bus:
@@ -266,7 +287,7 @@ class PostgresEventBus(NativeEventBus):
     event is on the server's disk by the time `publish_event` returns. The bus keeps it until every
     group of subscriptions has handled it. After that, the bus deletes the event once it is an hour
     old, or is no longer among the last 100,000 events. Until it is deleted, the bus ignores new
-    events with the same "event_id". If the server is unavailable, a call waits for up to
+    events with the same "event_id" and type. If the server is unavailable, a call waits for up to
     `patience_seconds`, and then raises `EventBusError`.
 
     Examples:
@@ -305,8 +326,8 @@ class NatsEventBus(NativeEventBus):
         redelivery_seconds: How long a subscribing process may be unresponsive before the server
             delivers its unhandled events to another process in the same group.
         retention_seconds: How long the server keeps events.
-        duplicate_seconds: An event is ignored if one with the same "event_id" was published within
-            this many seconds.
+        duplicate_seconds: An event is ignored if one with the same "event_id" and type was
+            published within this many seconds.
 
     Examples:
         >>> bus = NatsEventBus("nats://localhost:4222")

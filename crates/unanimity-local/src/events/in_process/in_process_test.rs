@@ -66,6 +66,7 @@ impl Fixture {
             attempts_max: 2,
             in_flight_max: 2,
             timeout: Duration::from_secs(60),
+            older: None,
         };
         (answer(|reply| self.bus.subscribe(call, reply)).unwrap(), seen)
     }
@@ -218,6 +219,7 @@ fn a_handler_may_publish_and_subscribe_on_the_bus_that_calls_it() {
         attempts_max: 1,
         in_flight_max: 1,
         timeout: Duration::from_secs(60),
+        older: None,
     };
     answer(|reply| fixture.bus.subscribe(call, reply)).unwrap();
     fixture.publish("a", "1").unwrap();

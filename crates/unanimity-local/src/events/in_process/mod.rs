@@ -11,7 +11,7 @@
 #[cfg(test)]
 mod in_process_test;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
 use tokio::runtime::Handle;
@@ -31,6 +31,8 @@ const BUS: &str = "of this process";
 /// The default limit on the events queued per group, including those in flight.
 pub const QUEUE_MAX: usize = 10_000;
 const PARKED_MAX: usize = 10_000;
+/// The bus remembers the types of at least this many recent ids.
+const RECENT_IDS: usize = 10_000;
 
 type Parked = Mutex<VecDeque<ParkedEvent>>;
 
@@ -48,6 +50,23 @@ struct BusState {
     subscriptions: BTreeMap<SubscriptionId, (String, ConsumerId)>,
     ids: u64,
     is_closed: bool,
+    /// The types of the latest ids, and of the generation of ids before those.
+    kinds: [HashMap<String, String>; 2],
+}
+
+impl BusState {
+    /// Renames an event if a recent one of another type has its id, and remembers the id.
+    fn with_own_id(&mut self, mut event: BusEvent) -> BusEvent {
+        while self.kinds.iter().any(|it| it.get(&event.id).is_some_and(|it| *it != event.kind)) {
+            event = event.renamed();
+        }
+        if self.kinds[0].len() >= RECENT_IDS {
+            self.kinds.swap(0, 1);
+            self.kinds[0].clear();
+        }
+        self.kinds[0].insert(event.id.clone(), event.kind.clone());
+        event
+    }
 }
 
 struct Group {
@@ -111,7 +130,8 @@ impl InProcessEventBus {
     /// Queues an event atomically: for every interested group, or for none.
     fn enqueue(&self, event: BusEvent) -> Result<Vec<Relay<()>>, EventBusError> {
         check_event(BUS, &event)?;
-        let state = self.open()?;
+        let mut state = self.open()?;
+        let event = state.with_own_id(event);
         let interested = || state.groups.iter().filter(|(_, group)| group.wants(&event.kind));
         if let Some((name, _)) = interested().find(|(_, group)| group.relay.room() == 0) {
             return Err(self.queue_full(name));

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::store::{self, Claim, JoinGroup, Publication};
-use crate::events::EventBusError;
 use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::claims::{Report, StreamBatch};
 use crate::events::member::Member;
 use crate::events::request::{Publish, Request, RequestResult};
+use crate::events::{EventBusError, OlderEvents};
 use crate::model::time::Timestamp;
 
 pub(super) struct Batch {
@@ -176,11 +176,17 @@ impl Batch {
                 let own = format!("{PRIVATE_GROUP_PREFIX}{owner}/{}/{index}", self.at.0);
                 let join = match &request.group {
                     Some(name) => {
-                        let earlier_max = self.earlier_max;
+                        let skips = request.older == Some(OlderEvents::Skip);
+                        let earlier_max = if skips { 0 } else { self.earlier_max };
                         JoinGroup { name, owner: None, kind, earlier_max, at }
                     }
                     None => JoinGroup { name: &own, owner: Some(owner), kind, earlier_max: 0, at },
                 };
+                if request.older == Some(OlderEvents::InOrder)
+                    && !store::keeps_order(connection, &join)?
+                {
+                    return Ok(RequestResult::Overtaken);
+                }
                 RequestResult::Joined(store::join_group(connection, &join)?, None)
             }
             Request::Leave(member, _) => {

@@ -37,7 +37,7 @@ impl<'a> Publication<'a> {
         Ok(Self { connection, first: last, last, at, groups: HashMap::new() })
     }
 
-    /// Adds an event, unless its id already exists.
+    /// Adds an event, unless it repeats the id and the type of a stored one.
     pub(super) fn add(&mut self, event: &BusEvent) -> Sql<()> {
         let position = self.last + 1;
         let added = self
@@ -55,7 +55,11 @@ impl<'a> Publication<'a> {
                 self.at.0
             ])?;
         if added == 0 {
-            return Ok(());
+            let is_repeat: bool = self
+                .connection
+                .prepare_cached("SELECT kind = ?2 FROM bus_events WHERE event_id = ?1")?
+                .query_row([&event.id, &event.kind], |row| row.get(0))?;
+            return if is_repeat { Ok(()) } else { self.add(&event.renamed()) };
         }
         self.last = position;
         if !self.groups.contains_key(&event.kind) {
@@ -115,42 +119,82 @@ pub(super) fn join_group(connection: &Connection, join: &JoinGroup) -> Sql<i64> 
         [join.name],
         |row| row.get(0),
     )?;
+    let Some(earliest) = earliest_of_new_kind(connection, group, join)? else { return Ok(group) };
     let kind = join.kind.unwrap_or(ALL_KINDS);
-    let (has_subscriptions, has_this): (bool, bool) = connection.query_row(
-        "SELECT EXISTS (SELECT 1 FROM bus_wishes WHERE group_id = ?1), \
-         EXISTS (SELECT 1 FROM bus_wishes WHERE group_id = ?1 AND kind = ?2)",
-        params![group, kind],
-        |row| Ok((row.get(0)?, row.get(1)?)),
-    )?;
-    if has_this {
-        return Ok(group);
-    }
-    let last = last_position(connection)?;
-    let earliest = last.saturating_sub(join.earlier_max).max(0);
-    let since = if has_subscriptions { last } else { earliest };
-    if has_subscriptions {
+    let since = if is_overtaken(connection, group, kind, earliest)? {
         copy_earlier(connection, group, kind, earliest, join.at)?;
+        last_position(connection)?
     } else {
-        insert_earlier(connection, group, kind, earliest)?;
-    }
+        rewind(connection, group, kind, earliest)?;
+        earliest
+    };
     connection
         .execute("INSERT INTO bus_wishes VALUES (?1, ?2, ?3)", params![group, kind, since])?;
     Ok(group)
 }
 
-/// Creates a new group's lines for the events after a position.
-fn insert_earlier(connection: &Connection, group: i64, kind: &str, earliest: i64) -> Sql<()> {
+/// Whether the group would receive the subscription's stored events in order.
+pub(super) fn keeps_order(connection: &Connection, join: &JoinGroup) -> Sql<bool> {
+    let group = connection
+        .query_row("SELECT group_id FROM bus_groups WHERE name = ?1", [join.name], |row| row.get(0))
+        .optional()?;
+    let Some(group) = group else { return Ok(true) };
+    let Some(earliest) = earliest_of_new_kind(connection, group, join)? else { return Ok(true) };
+    Ok(!is_overtaken(connection, group, join.kind.unwrap_or(ALL_KINDS), earliest)?)
+}
+
+/// The position after which a subscription starts, or `None` if the group already has its type.
+fn earliest_of_new_kind(connection: &Connection, group: i64, join: &JoinGroup) -> Sql<Option<i64>> {
+    connection
+        .query_row(
+            "SELECT max(last_position - ?3, 0) FROM bus_meta \
+             WHERE NOT EXISTS (SELECT 1 FROM bus_wishes WHERE group_id = ?1 AND kind = ?2)",
+            params![group, join.kind.unwrap_or(ALL_KINDS), join.earlier_max],
+            |row| row.get(0),
+        )
+        .optional()
+}
+
+/// Selects each stream's first event of type `?2` after position `?3` that group `?1` lacks.
+fn first_events() -> String {
+    format!(
+        "SELECT stream, min(position) AS head, kind FROM bus_events e NOT INDEXED \
+         WHERE position > ?3 AND ?2 IN (kind, '') AND NOT {SUBSCRIBED} GROUP BY stream"
+    )
+}
+
+/// Whether the group has handled or claimed an event that follows one of a new type in its stream.
+fn is_overtaken(connection: &Connection, group: i64, kind: &str, earliest: i64) -> Sql<bool> {
+    connection.query_row(
+        &format!(
+            "SELECT EXISTS (SELECT 1 FROM ({}) f \
+             CROSS JOIN bus_events later ON later.stream = f.stream AND later.position > f.head \
+             WHERE later.kind IN (SELECT kind FROM bus_wishes WHERE group_id = ?1) \
+             AND NOT EXISTS (SELECT 1 FROM bus_lines l WHERE l.group_id = ?1 \
+               AND l.stream = f.stream AND l.handled < later.position AND l.owner IS NULL))",
+            first_events()
+        ),
+        params![group, kind, earliest],
+        |row| row.get(0),
+    )
+}
+
+/// Moves a group's lines back to the events of a new type. No handled event follows those.
+fn rewind(connection: &Connection, group: i64, kind: &str, earliest: i64) -> Sql<()> {
     connection.execute(
-        "INSERT INTO bus_lines SELECT ?1, stream, head - 1, head, kind, NULL, 0 FROM (\
-           SELECT stream, min(position) AS head, kind FROM bus_events NOT INDEXED \
-           WHERE position > ?3 AND ?2 IN (kind, '') GROUP BY stream)",
+        &format!(
+            "INSERT INTO bus_lines SELECT ?1, stream, head - 1, head, kind, NULL, 0 FROM ({}) \
+             WHERE true ON CONFLICT DO UPDATE SET handled = min(handled, excluded.handled), \
+             kind = iif(excluded.head < head, excluded.kind, kind), head = min(head, excluded.head)",
+            first_events()
+        ),
         params![group, kind, earliest],
     )?;
     Ok(())
 }
 
 /// Backfills the events after a position for a group that has just subscribed to their type. They
-/// are stored as redriven events, because the group may already be past them in their streams.
+/// are stored as redriven events, because the group is already past some of them.
 fn copy_earlier(
     connection: &Connection,
     group: i64,

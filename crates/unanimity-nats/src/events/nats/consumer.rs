@@ -11,11 +11,10 @@ use async_nats::jetstream::{AckKind, Message};
 use futures_util::StreamExt as _;
 
 use super::super::EventBusError;
-use super::member::{Held, Member, Subscriber, Ticket};
-use super::names::{Names, Source, consumer_name, decode};
+use super::member::{Held, Member, Received, Subscriber, Ticket};
+use super::names::{Names, Source, consumer_name, event_of};
 use super::progress::{Position, Progress, nanoseconds};
 use super::server::Server;
-use crate::model::value::Value;
 use crate::protocol::retry::{Backoff, Delays};
 
 /// How long a pull request stays open on the server.
@@ -108,6 +107,11 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
     let mut stopped = member.stopped.subscribe();
     let mut connected = member.server.connected.clone();
     let mut delays = BACKOFF;
+    let (mut has_begun, mut turns) = (member.has_begun.subscribe(), member.turns(pull.source));
+    tokio::select! {
+        _ = stopped.wait_for(|stopped| *stopped) => return,
+        _ = has_begun.wait_for(|has_begun| *has_begun) => {}
+    }
     loop {
         connected.mark_unchanged();
         let fetched = tokio::select! {
@@ -116,9 +120,17 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
             _ = connected.changed() => continue,
             fetched = fetch(&member, &pull) => fetched,
         };
-        let Err(error) = fetched else {
-            delays.reset();
-            continue;
+        let error = match fetched {
+            Ok(received) => {
+                match (received, &mut turns) {
+                    (Some(received), Some(turns)) => member.handle_in_turn(received, turns).await,
+                    (Some(received), None) => member.handle(received),
+                    (None, _) => {}
+                }
+                delays.reset();
+                continue;
+            }
+            Err(error) => error,
         };
         if delays == BACKOFF {
             tracing::warn!(
@@ -147,7 +159,8 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
     }
 }
 
-async fn fetch(member: &Member, pull: &Pull) -> Result<(), async_nats::Error> {
+/// Fetches and handles a batch. A consumer that delivers one event at a time returns it instead.
+async fn fetch(member: &Member, pull: &Pull) -> Result<Option<Received>, async_nats::Error> {
     let wanted = if pull.source == Source::All { BATCH } else { 1 };
     let room = loop {
         match member.room().min(wanted) {
@@ -159,14 +172,18 @@ async fn fetch(member: &Member, pull: &Pull) -> Result<(), async_nats::Error> {
     let mut messages = batch.await?;
     let silence = REQUEST_TIMEOUT + Duration::from_secs(2);
     while let Some(message) = tokio::time::timeout(silence, messages.next()).await? {
-        receive(member, message?, pull).await;
+        match receive(member, message?, pull).await {
+            Some(received) if pull.source == Source::All => member.handle(received),
+            Some(received) => return Ok(Some(received)),
+            None => {}
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
-async fn receive(member: &Member, message: Message, pull: &Pull) {
-    let text = std::str::from_utf8(&message.payload).ok();
-    let event = text.and_then(|text| Value::from_json(text).ok()).and_then(|v| decode(&v));
+/// Holds a message, or settles it if it needs no handler.
+async fn receive(member: &Member, message: Message, pull: &Pull) -> Option<Received> {
+    let event = event_of(&message.payload);
     let info = message.info().map(|info| {
         let (sequence, at) = (info.stream_sequence, nanoseconds(info.published));
         (Position { sequence, at }, info.delivered)
@@ -184,11 +201,13 @@ async fn receive(member: &Member, message: Message, pull: &Pull) {
             let (sequence, source) = (position.sequence, pull.source);
             let held =
                 Held { acker: Arc::new(acker), position, progress: Arc::clone(&pull.progress) };
-            member.received(event, held, Ticket { sequence, source }, delivered);
+            let ticket = Ticket { sequence, source };
+            return member.hold(held, source).then_some(Received { event, ticket, delivered });
         }
         _ => {
             tracing::warn!("skipping a message on {} that is not a bus event", message.subject);
             let _ = message.ack_with(AckKind::Term).await;
         }
     }
+    None
 }

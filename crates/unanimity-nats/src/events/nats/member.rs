@@ -19,9 +19,10 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::super::BusEvent;
 use super::super::relay::{Offer, Relay, ResumeGuard, Settle};
+use super::super::{BusEvent, SubscribeRequest};
 use super::names::Source;
+use super::order::Turns;
 use super::parked::{self, Record};
 use super::progress::{Position, Progress, SAVE_INTERVAL};
 use super::server::{RESPONSE_TIMEOUT, Server};
@@ -44,6 +45,14 @@ pub(super) struct Held {
     pub(super) acker: Arc<Acker>,
     pub(super) position: Position,
     pub(super) progress: Arc<Progress>,
+}
+
+/// The event of a held message.
+pub(super) struct Received {
+    pub(super) event: BusEvent,
+    pub(super) ticket: Ticket,
+    /// The delivery count, starting at 1.
+    pub(super) delivered: u32,
 }
 
 /// An acknowledgement to send to the server.
@@ -73,6 +82,10 @@ pub(super) struct Member {
     settlements: Mutex<Option<mpsc::UnboundedSender<Settlement>>>,
     /// Notified when an event is acknowledged, which frees capacity.
     pub(super) room: Notify,
+    /// No event is fetched while this is false.
+    pub(super) has_begun: watch::Sender<bool>,
+    /// Whether the group may have other types, whose earlier events are handled first.
+    takes_turns: bool,
     pub(super) stopped: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -108,14 +121,16 @@ impl Member {
         inner: &Arc<SharedBus>,
         server: &Arc<Server>,
         subscriber: Arc<Subscriber>,
-        attempts_max: u32,
+        request: &SubscribeRequest,
     ) -> Arc<Self> {
         let (sender, settlements) = mpsc::unbounded_channel();
         let member = Arc::new(Self {
             subscriber,
             server: Arc::clone(server),
             inner: Arc::clone(inner),
-            attempts_max,
+            attempts_max: request.attempts_max.max(1),
+            has_begun: watch::Sender::new(request.older.is_none()),
+            takes_turns: request.older.is_some() && request.kind.is_some(),
             relay: Mutex::default(),
             held: Mutex::default(),
             progress: Mutex::default(),
@@ -158,17 +173,42 @@ impl Member {
         lock(&self.relay).clone()
     }
 
-    /// Handles a message. `delivered` is its delivery count, starting at 1.
-    pub(super) fn received(&self, event: BusEvent, held: Held, ticket: Ticket, delivered: u32) {
-        let sequence = ticket.sequence;
-        if ticket.source == Source::All {
+    /// The means to order a consumer's events among those of other types, if it needs that.
+    pub(super) fn turns(&self, source: Source) -> Option<Turns> {
+        let Source::Partition(partition) = source else { return None };
+        let (inner, server) = (Arc::clone(&self.inner), Arc::clone(&self.server));
+        self.takes_turns.then(|| Turns::new(inner, server, Arc::clone(&self.subscriber), partition))
+    }
+
+    /// Holds a message until it is settled. Returns false for a redelivery of a held event, whose
+    /// acknowledgement will use the new message.
+    pub(super) fn hold(&self, held: Held, source: Source) -> bool {
+        if source == Source::All {
             // No other process receives these events, so a new consumer can resume after them.
             held.progress.reached(held.position);
         }
-        if lock(&self.held).insert(sequence, held).is_some() {
-            // This is a redelivery of a held event. The acknowledgement will use the new message.
-            return;
+        lock(&self.held).insert(held.position.sequence, held).is_none()
+    }
+
+    /// Handles a held message once it is its turn, or returns it if the subscription stops first.
+    pub(super) async fn handle_in_turn(&self, mut message: Received, turns: &mut Turns) {
+        let (sequence, delivered) = (message.ticket.sequence, message.delivered);
+        let mut stopped = self.stopped.subscribe();
+        let unused = tokio::select! {
+            _ = stopped.wait_for(|stopped| *stopped) => None,
+            unused = turns.wait(sequence, delivered) => Some(unused),
+        };
+        if let Some(unused) = unused {
+            message.delivered = delivered.saturating_sub(unused);
+            return self.handle(message);
         }
+        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, turns.give_up(sequence, delivered)).await;
+        self.answer(sequence, AckKind::Nak(None)).await;
+    }
+
+    /// Handles a held message.
+    pub(super) fn handle(&self, Received { event, ticket, delivered }: Received) {
+        let sequence = ticket.sequence;
         let offer = Offer { event: Arc::new(event), attempts: delivered.saturating_sub(1), ticket };
         if offer.attempts >= self.attempts_max {
             let message = "the event reached its maximum number of deliveries, and the last \

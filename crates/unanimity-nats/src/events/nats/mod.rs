@@ -3,13 +3,14 @@
 //! All events go into one JetStream stream, each in a partition chosen by hashing the event's
 //! `stream`. A group has one consumer per partition and subscribed type. The server delivers one
 //! event per consumer at a time, to whichever process asks for it, which keeps streams in order
-//! while partitions run in parallel. A second JetStream stream holds the parked events, and a
+//! while partitions run in parallel. `order` keeps that order across the types of a group.
+//!
+//! A second JetStream stream holds the parked events, and a
 //! checkpoint for each consumer in case the consumer is deleted. Redriven events have a separate
 //! consumer, and are delivered out of order.
 //!
 //! Behaviour that users see: the server retains an event for `retention` and its id for
-//! `duplicate_window`; order is guaranteed within each subscribed type of a group (subscribe to all
-//! types to keep it across types); a failing event blocks its partition until it is parked.
+//! `duplicate_window`; a failing event blocks its partition until it is parked.
 //!
 //! Invariants: an acknowledged event is stored on the server; a missing response is reported as an
 //! unknown outcome, not as a failure; every wait has a timeout. The client library handles
@@ -18,6 +19,8 @@
 mod consumer;
 mod member;
 mod names;
+mod new_type;
+mod order;
 mod parked;
 mod progress;
 mod publish;
@@ -95,6 +98,7 @@ struct SharedBus {
     members: Mutex<Option<HashMap<SubscriptionId, Arc<Member>>>>,
     ids: AtomicU64,
     progress: AllProgress,
+    consumers: order::ConsumerList,
 }
 
 fn refused(reason: impl Into<String>) -> EventBusError {
@@ -141,6 +145,7 @@ impl NatsEventBus {
             members: Mutex::new(Some(HashMap::new())),
             ids: AtomicU64::new(0),
             progress: AllProgress::default(),
+            consumers: order::ConsumerList::default(),
         });
         let publisher = runtime.spawn_boxed(publish::run(Arc::clone(&inner), queue));
         Ok(Self {
@@ -183,12 +188,14 @@ impl SharedBus {
         let is_own = request.group.is_none();
         let group = request.group.clone().unwrap_or_else(private_group_name);
         let subscriber = Arc::new(Subscriber { group, kind: request.kind.clone(), is_own });
-        if !is_own {
-            self.check_kinds(&server, &subscriber).await?;
-        }
-        let sources = self.open_consumers(&server, &subscriber).await?;
-        let member =
-            Member::new(&self, &server, Arc::clone(&subscriber), request.attempts_max.max(1));
+        let sources = if is_own {
+            self.open_consumers(&server, &subscriber).await?
+        } else {
+            let all = order::consumers(&self, &server, Instant::now()).await?;
+            self.check_kinds(&server, &subscriber, &all)?;
+            self.join_group(&server, &subscriber, &request, &all).await?
+        };
+        let member = Member::new(&self, &server, Arc::clone(&subscriber), &request);
         let seed = id.0 ^ (u64::from(std::process::id()) << 32);
         // Each consumer of a group delivers only one event at a time, so no limit is needed.
         let held_max = if is_own { HELD_MAX } else { usize::MAX };
@@ -209,18 +216,15 @@ impl SharedBus {
 
     /// Rejects subscribing a group both to all types and to a single type, because it would receive
     /// events twice.
-    async fn check_kinds(
+    fn check_kinds(
         &self,
         server: &Server,
         subscriber: &Subscriber,
+        known: &[String],
     ) -> Result<(), EventBusError> {
-        use futures_util::TryStreamExt as _;
         let all = names::consumers_of_kind(&subscriber.group, None);
         let of_group = names::consumers_of(&subscriber.group);
-        let mut known = server.events.consumer_names();
-        while let Some(name) =
-            known.try_next().await.map_err(|e| server.unavailable("cannot list consumers", &e))?
-        {
+        for name in known {
             let is_other = name.starts_with(&all) == subscriber.kind.is_some();
             if name.starts_with(&of_group) && is_other {
                 return Err(server.refused(format!(
@@ -330,6 +334,12 @@ impl EventBus for NatsEventBus {
             return reply.send(Err(error));
         }
         self.answer(reply, Arc::clone(&self.inner).subscribe(request));
+    }
+
+    fn begin(&self, id: SubscriptionId) {
+        if let Some(member) = lock(&self.inner.members).as_ref().and_then(|it| it.get(&id)) {
+            member.has_begun.send_replace(true);
+        }
     }
 
     fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {

@@ -164,6 +164,11 @@ pub(super) fn encode(event: &BusEvent) -> Value {
     Value::Map(entries)
 }
 
+/// Decodes a message. Returns `None` if it is not a bus event.
+pub(super) fn event_of(payload: &[u8]) -> Option<BusEvent> {
+    decode(&Value::from_json(std::str::from_utf8(payload).ok()?).ok()?)
+}
+
 /// Decodes an event. Returns `None` if the value is not a bus event.
 pub(super) fn decode(value: &Value) -> Option<BusEvent> {
     let text = |key: &str| value.get(key).and_then(Value::as_text).map(str::to_owned);

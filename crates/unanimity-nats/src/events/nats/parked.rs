@@ -74,7 +74,7 @@ pub(super) async fn park(
         retries_when_full: true,
     };
     let sent = message.send(server).await;
-    message.acknowledged(server, sent, until).await
+    message.acknowledged(server, sent, until).await.map(drop)
 }
 
 pub(super) fn record(

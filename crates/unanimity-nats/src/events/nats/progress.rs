@@ -13,6 +13,7 @@ use async_nats::datetime;
 use async_nats::jetstream::consumer::{DeliverPolicy, Info};
 use async_nats::jetstream::stream::RawMessageErrorKind;
 use bytes::Bytes;
+use tokio::sync::Notify;
 
 use super::super::EventBusError;
 use super::names::entry;
@@ -43,6 +44,8 @@ pub(super) struct Progress {
     /// The subject that it is saved to, or `None` for a subscription without a group.
     subject: Option<String>,
     state: Mutex<ProgressState>,
+    /// Notified when this process has handled an event.
+    pub(super) advanced: Notify,
 }
 
 /// The progress of the consumers that this process uses, by name.
@@ -52,7 +55,8 @@ pub(super) struct AllProgress(Mutex<HashMap<String, Arc<Progress>>>);
 impl AllProgress {
     pub(super) fn of(&self, consumer: &str, subject: Option<String>) -> Arc<Progress> {
         let mut all = lock(&self.0);
-        let made = || Arc::new(Progress { subject, state: Mutex::default() });
+        let made =
+            || Arc::new(Progress { subject, state: Mutex::default(), advanced: Notify::new() });
         Arc::clone(all.entry(consumer.to_owned()).or_insert_with(made))
     }
 
@@ -70,6 +74,13 @@ impl Progress {
         {
             state.last = Some(position);
         }
+        drop(state);
+        self.advanced.notify_waiters();
+    }
+
+    /// The sequence number up to which all events are known to be handled.
+    pub(super) fn sequence(&self) -> Option<u64> {
+        lock(&self.state).last.map(|last| last.sequence)
     }
 
     /// Whether an event has already been handled. Such an event is redelivered if the consumer was

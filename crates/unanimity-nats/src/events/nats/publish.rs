@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::RawMessageErrorKind;
 use async_nats::jetstream::{self, ErrorCode};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::super::{BusEvent, BusReply, EventBusError};
 use super::SharedBus;
-use super::names::{encode, message_id};
+use super::names::{encode, event_of, message_id};
 use super::server::Server;
 use crate::base::tasks::SpawnBoxed;
 
@@ -44,21 +45,41 @@ pub(super) async fn run(inner: Arc<SharedBus>, mut queue: mpsc::Receiver<Publica
                 continue;
             }
         };
-        let message = Outgoing {
-            subject: inner.names.subject(&event),
-            id: message_id(&event.id),
-            payload: encode(&event).to_json().into(),
-            reserved: HEADERS_MAX + PARK_OVERHEAD,
-            retries_when_full: false,
-        };
+        let message = Outgoing::of(&inner, &event);
         // Send here to preserve the order. The acknowledgement is awaited separately.
         let sent = message.send(&server).await;
         let until = queued_at + inner.options.publish_timeout;
-        waiting.spawn_boxed(
-            async move { reply.send(message.acknowledged(&server, sent, until).await) },
-        );
+        let inner = Arc::clone(&inner);
+        waiting.spawn_boxed(async move {
+            reply.send(stored(&inner, &server, event, (message, sent), until).await);
+        });
     }
     while waiting.join_next().await.is_some() {}
+}
+
+/// Waits until an event is stored. Renames it if the server has its id for another type.
+async fn stored(
+    inner: &SharedBus,
+    server: &Server,
+    mut event: BusEvent,
+    (mut message, mut sent): (Outgoing, Sent),
+    until: Instant,
+) -> Result<(), EventBusError> {
+    while let Some(original) = message.acknowledged(server, sent, until).await? {
+        let original = match server.events.get_raw_message(original).await {
+            Ok(found) => event_of(&found.payload),
+            // Without the original, the event is not known to be a repeat.
+            Err(error) if error.kind() == RawMessageErrorKind::NoMessageFound => None,
+            Err(error) => return Err(server.unavailable("cannot publish", &error)),
+        };
+        if original.is_some_and(|it| it.kind == event.kind) {
+            break;
+        }
+        event = event.renamed();
+        message = Outgoing::of(inner, &event);
+        sent = message.send(server).await;
+    }
+    Ok(())
 }
 
 /// A message to publish to a stream. The server deduplicates it by id.
@@ -102,6 +123,16 @@ impl Refusal {
 type Sent = Result<async_nats::jetstream::context::PublishAckFuture, EventBusError>;
 
 impl Outgoing {
+    fn of(inner: &SharedBus, event: &BusEvent) -> Self {
+        Self {
+            subject: inner.names.subject(event),
+            id: message_id(&event.id),
+            payload: encode(event).to_json().into(),
+            reserved: HEADERS_MAX + PARK_OVERHEAD,
+            retries_when_full: false,
+        }
+    }
+
     pub(super) async fn send(&self, server: &Server) -> Sent {
         let limit = server.client.server_info().max_payload.saturating_sub(self.reserved);
         if self.payload.len() > limit {
@@ -116,13 +147,14 @@ impl Outgoing {
         sent.map_err(|error| server.unavailable("cannot publish", &error))
     }
 
-    /// Waits for the acknowledgement, and resends the message if none arrives.
+    /// Waits for the acknowledgement, and resends the message if none arrives. If the server
+    /// already has the id, returns the sequence number of that message.
     pub(super) async fn acknowledged(
         &self,
         server: &Server,
         sent: Sent,
         until: Instant,
-    ) -> Result<(), EventBusError> {
+    ) -> Result<Option<u64>, EventBusError> {
         let mut connected = server.connected.clone();
         connected.mark_unchanged();
         let mut sent = sent;
@@ -139,7 +171,7 @@ impl Outgoing {
                         _ = connected.changed() => None,
                     };
                     let error = match answered {
-                        Some(Ok(_)) => return Ok(()),
+                        Some(Ok(ack)) => return Ok(ack.duplicate.then_some(ack.sequence)),
                         Some(Err(error)) => error,
                         None => PublishErrorKind::TimedOut.into(),
                     };

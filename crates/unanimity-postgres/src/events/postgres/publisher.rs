@@ -4,6 +4,7 @@
 //! Invariants: an event is acknowledged once its transaction is durable; if a response is lost, the
 //! batch is resent and deduplicated by id.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +20,14 @@ const BATCH_MAX: usize = 1_000;
 const BATCH_BYTES_MAX: usize = 128 << 20;
 const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
-/// First names the types on the channel $5, if any group wants them.
-const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4), named.count FROM (\
+/// First names the types on the channel $5, if any group wants them. The second and the fourth
+/// column count the session's stored events before and after the call.
+const PUBLISH: &str = "SELECT named.count, pg_stat_get_xact_tuples_inserted('bus_events'::regclass), \
+     unanimity_bus_publish($1, $2, $3, $4), \
+     pg_stat_get_xact_tuples_inserted('bus_events'::regclass) FROM (\
      SELECT count(pg_notify($5, $6)) WHERE EXISTS (\
          SELECT FROM bus_wishes WHERE kind = ANY($3::text[] || ''::text))) AS named";
+const KINDS_OF: &str = "SELECT event_id, kind FROM bus_events WHERE event_id = ANY($1)";
 
 /// Publishes until the bus is closed and the queue is empty.
 pub(super) async fn run(inner: Arc<SharedBus>) {
@@ -82,11 +87,27 @@ async fn send(
         let sent = connection
             .query(statement, &[&ids, &streams, &kinds, &bodies, &wakeups::KINDS, &named])
             .await;
-        match sent {
-            Ok(_) => {
+        let stored = match sent {
+            Ok(rows) => {
+                let added = rows.first().map(|row| row.get::<_, i64>(3) - row.get::<_, i64>(1));
+                stored_kinds(connection, &ids, added).await
+            }
+            Err(error) => Err(error),
+        };
+        match stored {
+            Ok(stored) => {
                 crate::base::failpoint::hit("bus", "committed");
-                for publish in batch {
-                    publish.reply.send(Ok(()));
+                let mut renamed = Vec::new();
+                for mut publish in batch {
+                    if stored.get(&publish.event.id).is_some_and(|it| *it != publish.event.kind) {
+                        publish.event = publish.event.renamed();
+                        renamed.push(publish);
+                    } else {
+                        publish.reply.send(Ok(()));
+                    }
+                }
+                if !renamed.is_empty() {
+                    batches.push(renamed);
                 }
                 if !continued.is_empty() {
                     inner.wake();
@@ -110,4 +131,17 @@ async fn send(
         }
     }
     Ok(())
+}
+
+/// The types that are stored under these ids. They are read only if some event was not `added`.
+async fn stored_kinds(
+    connection: &Connection,
+    ids: &[&str],
+    added: Option<i64>,
+) -> Result<HashMap<String, String>, QueryError> {
+    if added == i64::try_from(ids.len()).ok() {
+        return Ok(HashMap::new());
+    }
+    let rows = connection.query(KINDS_OF, &[&ids]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }

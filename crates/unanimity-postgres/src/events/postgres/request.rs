@@ -12,7 +12,8 @@ use super::shared::{Connection, QueryError, SharedBus};
 use crate::events::check::PRIVATE_GROUP_PREFIX;
 use crate::events::member::Member;
 use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult, UNCLAIMED};
-use crate::events::{BusEvent, ParkedEvent, SubscribeRequest, Unclaimed, trace};
+use crate::events::{BusEvent, OlderEvents, ParkedEvent, SubscribeRequest, Unclaimed, trace};
+use crate::model::ids::hex;
 use crate::model::time::Timestamp;
 
 /// A new group starts with all retained events, which can take a long time to set up.
@@ -29,6 +30,9 @@ const ACK_FLOORS: &str = "SELECT g.group_id, least(m.last_position, o.head - 1, 
 /// Finds the function that subscribes a group, which has another name in version 2 of the tables.
 const JOIN_FUNCTION: &str = "SELECT \
      to_regprocedure('unanimity_bus_subscribe(text, bigint, text, bigint, bigint)') IS NULL";
+const ADD_KIND: &str = include_str!("add_kind.sql");
+const HAS_KIND: &str = "SELECT FROM bus_groups g JOIN bus_wishes w USING (group_id) \
+     WHERE g.name = $1 AND w.kind = $2";
 const DROP: &str = "SELECT unanimity_bus_drop($1)";
 const REDRIVE: &str = "SELECT unanimity_bus_redrive($1, $2)";
 const PARKED: &str = "SELECT p.event_id, p.stream, p.kind, p.body, g.name, p.attempts, p.message, \
@@ -116,6 +120,28 @@ pub(super) async fn join(
     Ok(rows.first().ok_or_else(missing)?.get(0))
 }
 
+/// Adds a type to a group if its stored events can arrive in order. Returns whether the group has
+/// the type.
+async fn add_kind(
+    connection: &Connection,
+    name: &str,
+    kind: &str,
+    earlier_max: usize,
+) -> Result<bool, QueryError> {
+    // A block needs no privilege to create functions, but it takes no parameters.
+    let text =
+        |text: &str| format!("convert_from(decode('{}', 'hex'), 'UTF8')", hex(text.as_bytes()));
+    let block = format!(
+        "DO $block$ DECLARE v_name text := {}; v_kind text := {}; v_earlier_max bigint := {}; \
+         BEGIN\n{ADD_KIND}END $block$",
+        text(name),
+        text(kind),
+        i64::try_from(earlier_max).unwrap_or(i64::MAX),
+    );
+    connection.query_within(JOIN_TIMEOUT, &block, &[]).await?;
+    Ok(!connection.query(HAS_KIND, &[&name, &kind]).await?.is_empty())
+}
+
 fn random_id() -> Result<String, QueryError> {
     let number = getrandom::u64().map_err(|error| QueryError::Refused(error.to_string()))?;
     Ok(format!("{number:016x}"))
@@ -128,6 +154,15 @@ async fn subscribe(
     request: &SubscribeRequest,
 ) -> Result<RequestResult, QueryError> {
     let subscription = (request.group.as_deref(), request.kind.as_deref());
+    let older = request.older;
+    if let (Some(name), Some(older)) = (subscription.0, older) {
+        let earlier_max = if older == OlderEvents::Skip { 0 } else { inner.options.kept_max };
+        let kind = subscription.1.unwrap_or_default();
+        let is_added = add_kind(connection, name, kind, earlier_max).await?;
+        if !is_added && older == OlderEvents::InOrder {
+            return Ok(RequestResult::Overtaken);
+        }
+    }
     let group = join(inner, connection, session, subscription, None).await?;
     // Record the position now, so that no later event is missed even if the group is removed
     // immediately.

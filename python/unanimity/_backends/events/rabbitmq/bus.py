@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Coroutine
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Literal, TypeVar
 
 from .... import _engine
 from ...._base.arguments import checked_count, checked_seconds, checked_text
@@ -27,6 +27,7 @@ from ..async_handler import (
     DEFAULT_ATTEMPTS,
     after_handlers,
     async_handler,
+    checked_older_events,
     selected_type,
     stream_of,
 )
@@ -49,7 +50,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
     """An event bus on a RabbitMQ server. Requires `pip install 'unanimity[rabbitmq]'`.
 
     The bus ignores an event as a duplicate if one of the last 1,000 events in the same partition
-    (see `partitions`) has the same "event_id".
+    (see `partitions`) has the same "event_id" and type.
 
     Args:
         url: The server's address, as in "amqp://user:password@host:5672/vhost". Use "amqps://" for
@@ -169,10 +170,13 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         max_in_flight: int = 16,
         timeout_seconds: float = 30.0,
         ordered: bool = True,
+        older_events: Literal["receive", "skip"] | None = None,
     ) -> Subscription:
         """Call `handler` for every event of one type, or of all types ("*").
 
-        For the meaning of the arguments, see `NatsEventBus.subscribe`.
+        For the meaning of the arguments, see `NatsEventBus.subscribe`. This bus keeps the order of
+        a stream only within one subscription. It therefore rejects a second type in a group, unless
+        you accept that with `older_events="receive"`. A group cannot skip older events.
         """
         if not callable(handler):
             raise TypeError(f"handler must be callable, got {type(handler).__name__}")
@@ -183,11 +187,18 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
                 raise refused(
                     f'the group name must not start with "{OWN_GROUP}"; choose another name'
                 )
+        checked_older_events(older_events, group)
+        if group is not None and older_events == "skip":
+            raise refused(
+                f'group "{group}" cannot skip the stored events of "{kind}" on this bus; let the '
+                "handler ignore them, or subscribe without a group"
+            )
         selection = Selection(
             selected_type(kind),
             group,
             checked_count(attempts, "attempts"),
             checked_count(max_in_flight, "max_in_flight"),
+            needs_order=older_events is None,
         )
         seconds = checked_seconds(timeout_seconds, "timeout_seconds")
         self._longest_timeout = max(self._longest_timeout, seconds)
@@ -214,6 +225,7 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         return Subscription(event_type, group, end)
 
     async def _begin(self, member: Member) -> None:
+        member.selection.check_order(it.selection for it in self._members)
         self._members.add(member)
         try:
             await member.begin(self, self._members.discard)

@@ -12,6 +12,7 @@ import asyncio
 import json
 import uuid
 from collections.abc import Awaitable, Callable
+from hashlib import sha256
 from typing import Any
 
 from .... import _engine
@@ -92,7 +93,8 @@ class Partition:
         self._open: dict[int, int] = {}
         self._held_bytes = 0
         self._settled: set[int] = set()
-        self._seen: dict[str, int] = {}
+        # The offset and the type of each recent id.
+        self._seen: dict[str, tuple[int, str]] = {}
         # How many processes died while handling the first event, and the current owner.
         self._crash_count = 0
         self._owner = ""
@@ -196,12 +198,13 @@ class Partition:
             return
         if not self.is_attached.is_set():
             return
-        is_repeated = self._is_repeated(headers.get("redriven") or properties.message_id, offset)
+        # Publishers in other languages may set nothing but the routing key.
+        kind = properties.message_type or message.delivery.routing_key.partition(".")[2]
+        given_id = headers.get("redriven") or properties.message_id
+        own_id, is_repeated = self._identify(given_id, kind, offset)
         if offset < self._first or offset in self._settled or is_repeated:
             return
         self._changed.set()
-        # Publishers in other languages may set nothing but the routing key.
-        kind = properties.message_type or message.delivery.routing_key.partition(".")[2]
         if not self._wants(kind, headers):
             return
         event = exact = decoded(message.body)
@@ -210,6 +213,8 @@ class Partition:
         if event is None or not isinstance(event.get("type"), str):
             _LOG.warning("skipping a message in %s that is not a bus event", self._queue)
             return
+        if own_id != given_id:
+            event["event_id"] = own_id
         event_id = properties.message_id or f"{self._queue}:{offset}"
         event_id = str(event.setdefault("event_id", event_id))
         offer = Offer(with_headers(event, headers), event_id, stream_of(event), offset)
@@ -233,13 +238,16 @@ class Partition:
         assert self._relay is not None, "run() has created the relay"
         self._relay.offer(offer)
 
-    def _is_repeated(self, message_id: str | None, offset: int) -> bool:
+    def _identify(self, message_id: str | None, kind: str, offset: int) -> tuple[str | None, bool]:
+        """Return a message's id, a derived one if another type has it, and whether it repeats."""
         if message_id is None:
-            return False
-        before = self._seen.setdefault(message_id, offset)
+            return None, False
+        while (before := self._seen.setdefault(message_id, (offset, kind)))[1] != kind:
+            # As in the engine's `BusEvent::renamed`.
+            message_id = sha256(f"{message_id}\0{kind}".encode(errors="replace")).hexdigest()[:32]
         while len(self._seen) > DEDUP_WINDOW:
             del self._seen[next(iter(self._seen))]
-        return before != offset
+        return message_id, before[0] != offset
 
     async def _find_mark(self, link: Link) -> None:
         """Publish markers until one arrives, because the server confirms a consumer too early."""

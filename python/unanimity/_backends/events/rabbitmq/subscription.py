@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,7 +26,16 @@ from .names import short
 from .parked import ParkedEvents
 from .partition import Partition
 from .position import Position
-from .server import NEW_QUEUE_SECONDS, QUORUM, Disconnected, Link, Refusal, Server, await_response
+from .server import (
+    NEW_QUEUE_SECONDS,
+    QUORUM,
+    Disconnected,
+    Link,
+    Refusal,
+    Server,
+    await_response,
+    refused,
+)
 
 _LOG = logger("unanimity.events")
 
@@ -49,6 +58,23 @@ class Selection:
     group: str | None
     attempts: int
     max_in_flight: int
+    needs_order: bool = True
+
+    def check_order(self, others: Iterable[Selection]) -> None:
+        """Reject a group's second type, because each type has its own positions."""
+        if self.group is None or self.kind is None or not self.needs_order:
+            return
+        for other in others:
+            if (
+                other.group == self.group
+                and other.needs_order
+                and other.kind not in (None, self.kind)
+            ):
+                raise refused(
+                    f'group "{self.group}" cannot receive "{self.kind}" in order with '
+                    f'"{other.kind}" on this bus; subscribe a new group to "*", or pass '
+                    'older_events="receive" to let the two types overtake each other'
+                )
 
 
 class Member:
@@ -60,7 +86,7 @@ class Member:
         """Store the settings without connecting."""
         self._server = server
         self._parked = parked
-        self._selection = selection
+        self.selection = selection
         self._calls = calls
         self._id = uuid.uuid4().hex
         self._group = selection.group or f"{OWN_GROUP}{self._id}"
@@ -82,16 +108,16 @@ class Member:
         closes.
         """
         await self._server.link()
-        if self._selection.group is None:
+        if self.selection.group is None:
             for index in range(self._server.names.partitions):
                 self._handled[index] = self._new_partition(index)
                 self._handled[index].begin_now()
         else:
             # Declare the group now, so that the caller gets the error if it is rejected.
-            await self._declare_group(self._selection.group)
+            await self._declare_group(self.selection.group)
         self._running = asyncio.get_running_loop().create_task(self._run(bus))
         self._running.add_done_callback(lambda _: forget(self))
-        if self._selection.group is None:
+        if self.selection.group is None:
             await self._wait_until_attached()
 
     async def _wait_until_attached(self) -> None:
@@ -117,7 +143,7 @@ class Member:
         self.stop()
         if self._running is not None:
             await asyncio.wait({self._running})
-        if self._has_parked and self._selection.group is None:
+        if self._has_parked and self.selection.group is None:
             with contextlib.suppress(EventBusError):
                 await self._parked.forget(self._group)
 
@@ -141,18 +167,18 @@ class Member:
                     await with_timeout(self._stopping.wait(), _RECONNECT_PAUSE_SECONDS)
 
     async def _handle_events(self, link: Link) -> None:
-        if self._selection.group is not None:
+        if self.selection.group is not None:
             # The group's queues may have been deleted since the last connection.
-            await self._declare_group(self._selection.group)
+            await self._declare_group(self.selection.group)
         self._positions.clear()
         async with Log.open(link) as log, link.channel() as positions:
             works = []
             for index in range(self._server.names.partitions):
-                if self._selection.group is None:
+                if self.selection.group is None:
                     works.append(self._handled[index].run(link, log, None))
                 else:
                     works.append(self._handle_when_owner(link, log, positions, index))
-            if self._selection.group is not None:
+            if self.selection.group is not None:
                 works.append(self._rebalance(positions))
             await together(*works, self._watch(link, log, positions))
 
@@ -185,7 +211,7 @@ class Member:
 
     async def _declare_group(self, group: str) -> None:
         """Declare a group's queues. A group subscribes to all types or to specific ones."""
-        names, kind = self._server.names, self._selection.kind
+        names, kind = self._server.names, self.selection.kind
         # The limit only encodes the mode, so that the server rejects a declaration with the other
         # mode.
         mode = {"x-max-length": 1 if kind is None else 2}
@@ -220,8 +246,8 @@ class Member:
 
     async def _handle_when_owner(self, link: Link, log: Log, positions: Any, index: int) -> None:
         """Handle a partition whenever this member owns its position."""
-        assert self._selection.group is not None, "only groups have positions"
-        queue = self._server.names.position(self._selection.group, self._selection.kind, index)
+        assert self.selection.group is not None, "only groups have positions"
+        queue = self._server.names.position(self.selection.group, self.selection.kind, index)
         while not self._stopping.is_set():
             position = self._positions[index] = Position(link, positions, queue)
             stored = await position.acquire()
@@ -236,7 +262,7 @@ class Member:
 
     async def _rebalance(self, channel: Any) -> None:
         """Hand over partitions whenever this member has more than its share."""
-        names, selection = self._server.names, self._selection
+        names, selection = self._server.names, self.selection
         queue, rounds = names.members(self._group, selection.kind), 0
         declare = {"durable": True, "auto_delete": True}
         await await_response(channel.queue_declare(queue, **declare))
@@ -256,7 +282,7 @@ class Member:
     # ---- events -----------------------------------------------------------------------------
 
     def _new_partition(self, index: int) -> Partition:
-        wanted = None if self._selection.kind is None else short(self._selection.kind)
+        wanted = None if self.selection.kind is None else short(self.selection.kind)
 
         def wants(kind: str, headers: dict[str, Any]) -> bool:
             return headers.get("group") in (None, self._group) and wanted in (None, kind)
@@ -264,7 +290,7 @@ class Member:
         return Partition(self._server.names.log(index), wants, self._new_relay, self._park)
 
     def _new_relay(self, settle: Callable[[Offer], Any]) -> Relay:
-        return Relay(self._call, settle, self._selection.attempts, self._concurrency)
+        return Relay(self._call, settle, self.selection.attempts, self._concurrency)
 
     async def _call(self, event: dict[str, Any]) -> Handled:
         try:

@@ -1,0 +1,82 @@
+"""A service retries its own events in order, and drops only what its bus does not take."""
+
+import asyncio
+
+import pytest
+
+from unanimity import CoordinationService, MemoryStore, Permanent
+from unanimity._backends.events import publisher
+from waiting import until
+
+ENDS = ("COORDINATION_STARTED", "COORDINATION_COMPLETED")
+
+
+class Bus:
+    """Raises `error` for the events that `fails` selects."""
+
+    def __init__(self, error, fails):
+        self.error, self.fails, self.failures, self.seen = error, fails, 0, []
+
+    def take(self, event):
+        if self.fails(event):
+            self.failures += 1
+            raise self.error("not now")
+        self.seen.append((event["coordination_id"], event["type"]))
+
+    async def publish_event(self, event):
+        await asyncio.sleep(0)
+        self.take(event)
+
+
+class SyncBus(Bus):
+    publish_event = Bus.take
+
+
+def service_of(bus):
+    return CoordinationService({"stock": MemoryStore()}, event_bus=bus, journal="memory:")
+
+
+async def commit(service, names):
+    for name in names:
+        async with service.transaction(name) as tx:
+            tx.on("stock").put("lamp", 1)
+
+
+def events_of(names):
+    return [(name, end) for name in names for end in ENDS]
+
+
+def dropped(service):
+    lines = service.metrics.render().splitlines()
+    return next(
+        float(it.split()[1]) for it in lines if it.startswith("coordination_events_dropped")
+    )
+
+
+@pytest.mark.parametrize("error", [ConnectionError, RuntimeError, asyncio.CancelledError])
+@pytest.mark.parametrize(("make", "count"), [(Bus, 5), (Bus, 600), (SyncBus, 5)])
+async def test_close_publishes_the_events_of_an_outage_in_order(make, count, error):
+    bus, names = make(error, lambda _: True), [f"t{it}" for it in range(count)]
+    async with service_of(bus) as service:
+        await commit(service, names)
+        await until(lambda: bus.failures >= 2)
+        bus.fails = lambda _: False
+    assert bus.seen == events_of(names)
+
+
+@pytest.mark.parametrize("error", [ValueError, ConnectionError, Permanent])
+async def test_a_rejected_event_is_dropped_and_blocks_no_other(error, caplog, monkeypatch):
+    monkeypatch.setattr(publisher, "_AFTER_OUTAGE", (0.1, 3))
+    bus = Bus(error, lambda event: event["coordination_id"].startswith("bad"))
+    async with service_of(bus) as service:
+        await commit(service, ["a", "bad-1", "b", "bad-2", "c"])
+        await until(lambda: len(bus.seen) == 6 and dropped(service) == 4)
+    assert bus.seen == events_of("abc")
+    assert "dropped the event COORDINATION_COMPLETED of 'bad-2'" in caplog.text
+
+
+async def test_close_keeps_its_deadline_and_logs_what_it_drops(caplog):
+    service = service_of(Bus(ConnectionError, lambda _: True))
+    await commit(service, "ab")
+    await service.close(timeout=0)
+    assert "dropped 4 events" in caplog.text
