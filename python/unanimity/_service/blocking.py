@@ -47,6 +47,7 @@ from .._runtime.blocking import (
     same_signature,
 )
 from .._runtime.bridge import in_thread
+from .._runtime.overrides import check_unused
 from .._stores import IStorageStore
 from .._stores.drivers.connections import connection_of_thread
 from .._stores.operations import OffersOperations
@@ -60,6 +61,7 @@ from .._workflows.client.reruns import RerunPlan
 from .._workflows.client.run_handle import WorkflowRun as _WorkflowRun
 from .._workflows.client.schedules import Schedule as _Schedule
 from .._workflows.replay.run_state import run_here
+from . import _HOOKS
 from . import CoordinationService as _CoordinationService
 from .blocking_drafts import Proposal, ServiceDraft
 from .store_table import StoreTable
@@ -603,6 +605,10 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         >>> stock.get("lamp")
         2
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        check_unused(cls, CoordinationService, _HOOKS)
 
     @forwarded
     def __init__(

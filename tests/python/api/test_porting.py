@@ -321,6 +321,7 @@ def test_an_override_that_is_no_hook_warns_once(base, name):
     ("base", "name"),
     [
         (CoordinationService, "_execute_2pc"),
+        (sync.CoordinationService, "_execute_2pc"),
         (CoordinationService, "_send_prepare_messages"),
         (CoordinationService, "_send_prepare_to_store"),
         (RaftConsensusService, "_replicate_to_majority"),
@@ -612,11 +613,10 @@ async def test_any_service_aborts_a_transaction_if_its_proposal_wins(consensus, 
     assert (len(store.saved), store.staged) == (case != "wins", {})
 
 
-def test_a_blank_address_is_reported(tmp_path):
+def test_a_blank_address_is_rejected(tmp_path):
     (tmp_path / "a.yaml").write_text("coordination_service:\n  database:\n    connection_string:\n")
-    with warned() as texts:
+    with pytest.raises(unanimity.ConfigError, match=r"database\.connection_string"):
         CoordinationConfig.from_yaml("a.yaml", environment={})
-    assert "database.connection_string" in texts[0]
     with warned(0):
         environment = {"UNANIMITY_DATABASE_CONNECTION_STRING": "postgresql://db/app"}
         CoordinationConfig.from_yaml("a.yaml", environment=environment)

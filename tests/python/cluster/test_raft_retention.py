@@ -18,7 +18,7 @@ from ledger import request
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore
-from unanimity.cli.services import NO_RETENTION, call_service
+from unanimity.cli.services import call_service
 from unanimity.stores import PostgresStore
 from waiting import until
 
@@ -143,7 +143,7 @@ def test_a_command_without_a_configuration_applies_no_retention(config) -> None:
 
 def test_a_command_does_not_tell_the_services_to_keep_everything(tmp_path) -> None:
     journal = str(tmp_path / "j.db")
-    config = {"retention": {**NO_RETENTION, "retention_interval_seconds": 1}}
+    config = {"retention": {"finished_days": None, "retention_interval_seconds": 1}}
 
     def notes():
         with closing(sqlite3.connect(journal, timeout=60)) as db:
