@@ -8,9 +8,10 @@
 //! configured, and whatever names no age uses that, but at least the default.
 //!
 //! Invariants: time during which no service ran does not count, and time during which several ran
-//! counts once. A restore deletes the schedule, and a release ignores those of another, so an operator
-//! has a whole interval before anything is removed. A process that has itself run for an interval
-//! needs no note. Two processes may overwrite each other's note, which at worst repeats a round.
+//! counts once. A restore deletes the schedule, and a release ignores those of another, so an
+//! operator has a whole interval before anything is removed. A process that has itself run for an
+//! interval needs no note. Two processes may overwrite each other's note, which at worst repeats a
+//! round.
 
 use std::time::Duration;
 
