@@ -212,7 +212,6 @@ class Internals:
         from .outcome_lookup import check_repeat
 
         if (refusal := await check_repeat(self._service, id, has_committed)) is not None:
-            self.note_rejection(refusal)
             refusal.raise_for_state()
 
     def describe(self, id: str) -> Awaitable[CoordinationRecord | None]:

@@ -18,7 +18,7 @@ from .._base.workflow_names import RUN_KEY
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.attempt import CURRENT
-from .._types import CoordinationResult, Outcome, TransactionState
+from .._types import CoordinationResult, Outcome
 from .._values.tracebacks import RemoteTraceback
 from .transactions.retry_attempts import attempt_id, is_later_attempt
 
@@ -72,7 +72,7 @@ async def check_repeat(
     except UnanimityError as error:
         message = f"the earlier request with this id could not be read: {error}"
         code = "request.journal_unavailable"
-        return _rejection(coordination_id, code, message, []) if checks else None
+        return await _reject(service, coordination_id, [], code, message) if checks else None
     if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
         return None
     journal = shown_journal(location) if service._is_journal_given else Path(location).absolute()
@@ -84,8 +84,8 @@ async def check_repeat(
                 "not simply use a new id: that would repeat the work in the other stores. Correct "
                 "the store's path or address, or restore it; to start over, delete the journal too"
             )
-            stores = row["participating_stores"]
-            return _rejection(coordination_id, "request.store_recreated", message, stores)
+            stores, code = row["participating_stores"], "request.store_recreated"
+            return await _reject(service, coordination_id, stores, code, message)
     if warns:
         service._has_reported_repeat = True
         warn_user(
@@ -97,8 +97,14 @@ async def check_repeat(
     return None
 
 
-def _rejection(id: str, code: str, message: str, stores: list[str]) -> CoordinationResult:
-    return CoordinationResult(id, False, TransactionState.FAILED, message, 0, stores, 0, 0, code)
+async def _reject(
+    service: ServiceCore, id: str, stores: list[str], code: str, message: str
+) -> CoordinationResult:
+    result: CoordinationResult = await service._call_coordinator(
+        Coordinator.reject, id, stores, code, message
+    )
+    service._refusals.note(result)
+    return result
 
 
 def _has_identity(store: object) -> bool:

@@ -653,7 +653,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             if result._is_repeated:
                 refusal = await check_repeat(self, result.coordination_id, result.success)
                 if refusal is not None:
-                    self._refusals.note(refusal)
                     return refusal
             return result
 

@@ -7,7 +7,6 @@ import json
 import sqlite3
 import subprocess
 import sys
-import time
 from contextlib import closing
 from pathlib import Path
 
@@ -134,45 +133,20 @@ async def test_erase_cleans_the_journal_while_the_cluster_has_no_majority(config
     assert "ann" not in (await run("list --config config.yaml")).stdout
 
 
-def test_a_command_without_a_configuration_applies_no_retention(config) -> None:
-    async def days(service):
-        return service.config.retention.finished_days
-
-    assert call_service(config["journal"], {}, None, days) is None
-
-
-def test_a_command_does_not_tell_the_services_to_keep_everything(tmp_path) -> None:
+@pytest.mark.parametrize("days", [None, 1e-6])
+def test_a_command_neither_applies_nor_records_a_retention(tmp_path, days) -> None:
     journal = str(tmp_path / "j.db")
-    config = {"retention": {"finished_days": None, "retention_interval_seconds": 1}}
-
-    def notes():
-        with closing(sqlite3.connect(journal, timeout=60)) as db:
-            found = db.execute("SELECT key FROM journal_meta WHERE key LIKE 'retention %'")
-            return [key for (key,) in found]
-
-    call_service(journal, {}, config, lambda _: until(notes))
-    assert "retention longer" not in notes()
-
-
-def test_a_command_does_not_remove_what_its_configuration_no_longer_keeps(tmp_path) -> None:
-    journal = str(tmp_path / "j.db")
-    config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
-
-    def last_round():
-        with closing(sqlite3.connect(journal, timeout=60)) as db:
-            found = db.execute("SELECT value FROM journal_meta WHERE key LIKE 'retention %'")
-            return max((json.loads(note)["at"] / 1e6 for (note,) in found), default=0)
+    config = {"retention": {"finished_days": days, "retention_interval_seconds": 0.001}}
 
     async def history(service):
-        async with service.transaction("old") as tx:
-            tx.on("notes").put("key", 1)
-        await until(lambda: _is_idle(service))
-        # Several times its retention, and the two further intervals that the journal adds.
-        expired_at = time.time() + 1
-        await until(lambda: last_round() > expired_at)
-        return [it.coordination_id for it in await service.history()]
+        for id in map(str, range(20)):
+            async with service.transaction(id) as tx:
+                tx.on("notes").put("key", 1)
+        return await service.history()
 
-    assert call_service(journal, {"notes": MemoryStore()}, config, history) == ["old"]
+    assert len(call_service(journal, {"notes": MemoryStore()}, config, history)) == 20
+    with closing(sqlite3.connect(journal)) as db:
+        assert not db.execute("SELECT 1 FROM journal_meta WHERE key LIKE '%retention%'").fetchall()
 
 
 async def _is_idle(service) -> bool:
@@ -247,7 +221,7 @@ async def _replace_services_until_removed(config) -> None:
 @pytest.mark.parametrize("days", [30, 365, None])
 async def test_short_scripts_do_not_shorten_the_retention_of_an_application(days, tmp_path) -> None:
     config, retention = {"journal": str(tmp_path / "j.db")}, {"retention_interval_seconds": 20}
-    notes = "key LIKE 'retention %' AND key <> 'retention longer'"
+    notes = "key LIKE 'retention %'"
 
     def sql(statement):
         with closing(sqlite3.connect(config["journal"], timeout=60)) as db, db:
@@ -260,7 +234,7 @@ async def test_short_scripts_do_not_shorten_the_retention_of_an_application(days
     past = ["faketime", "--exclude-monotonic", "-f", "-40d", sys.executable, "-c", ONE_COMMIT]
     await asyncio.to_thread(subprocess.run, [*past, config["journal"]], check=True)
     async with memory_service(config, retention={**retention, "finished_days": days}):
-        await until(totals)
+        pass
     sql(f"DELETE FROM journal_meta WHERE {notes}")
     async with memory_service(config, retention=retention):
         await until(totals)

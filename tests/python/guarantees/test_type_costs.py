@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
+from faulty.commit_counts import counting_server, on_server
 from operating.metric_readings import Reading
-from servers.commit_counts import counting_server, on_server
 from servers.journal_databases import journal_dsn
 from servers.pgbouncer_server import PgBouncer
 from servers.server_places import free_ports

@@ -10,8 +10,8 @@ from time import monotonic
 import psycopg
 import pytest
 
+from faulty.commit_counts import LOCKS, MESSAGES, counting_server, on_server
 from operating.cli_process import run as command
-from servers.commit_counts import LOCKS, MESSAGES, counting_server, on_server
 from servers.journal_databases import journal_database, journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, durable

@@ -309,6 +309,16 @@ async def erased(world: World) -> CoordinationResult:
         return await service.coordinate_transaction(sent)
 
 
+async def recreated(world: World) -> CoordinationResult:
+    operations = [{"store": "notes", "type": "execute", "statement": "CREATE TABLE t (n)"}]
+    sent = request("it", "notes", operations=operations)
+    stores = {"notes": SqliteStore(world.folder / "old.db")}
+    async with CoordinationService(stores, journal=world.folder / "journal.db") as it:
+        await it.coordinate_transaction(sent)
+    async with world.open({"notes": SqliteStore(world.folder / "new.db")}) as service:
+        return await service.coordinate_transaction(sent)
+
+
 async def under_way(world: World) -> CoordinationResult:
     async with (
         world.open(),
@@ -422,6 +432,7 @@ CASES: list[tuple[str | None, Case]] = [
     ("store.paused", paused),
     ("request.overloaded", overloaded),
     ("request.erased", erased),
+    ("request.store_recreated", recreated),
     ("request.cannot_enlist", enlisting("SELECT 1")),
     ("transaction.aborted.last_resource", enlisting(None)),
     ("transaction.aborted.committed_before", committed_before),

@@ -552,6 +552,22 @@ impl Coordinator {
         Ok(late.map(|(store, reason)| (store.to_string(), reason)).collect())
     }
 
+    /// Reports a rejected request, and completes the future with its result.
+    fn reject(
+        &self,
+        py: Python<'_>,
+        id: &str,
+        stores: Vec<String>,
+        code: &str,
+        message: String,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let stores: Vec<_> = stores.into_iter().map(Into::into).collect();
+        let outcome = Outcome::refused(code, message, 0);
+        self.engine.get(py)?.reject(id, &stores, outcome, self.waiter(future, None));
+        Ok(())
+    }
+
     /// The stores that a coordination cannot have used if it began at this time, in microseconds.
     fn stores_newer_than(&self, py: Python<'_>, began_at: i64) -> PyResult<Vec<String>> {
         let began_at = unanimity::model::time::Timestamp(began_at);
