@@ -64,11 +64,6 @@ KNOWN_LIMITATIONS = [
         "finish",
         "A setting outside `coordination_service` is ignored, since it may be another program's.",
     ),
-    (
-        "_stores/answers.py",
-        "is_failure",
-        "An event counts as applied if its projection returns a failure next to other data.",
-    ),
 ]
 
 
