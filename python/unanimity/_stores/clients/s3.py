@@ -461,26 +461,6 @@ class S3Store(StagedStore):
             if change.value.get("copy"):
                 self._copy(change.value).remove()
 
-    def _discard_unrecorded(self, keys: list[str]) -> None:
-        _map_concurrently(self._abort_empty_uploads, keys)
-
-    def _abort_empty_uploads(self, key: str) -> None:
-        """Abort a key's uploads that have no parts. A prepared upload has at least one."""
-        address = self._object_address(key)
-        try:
-            # Uploads are sorted by key, so those of this key come first.
-            found = self.client.list_multipart_uploads(Bucket=self._bucket, Prefix=address["Key"])
-            for one in found.get("Uploads", []):
-                if one["Key"] != address["Key"]:
-                    continue
-                upload = {**address, "UploadId": one["UploadId"]}
-                if not self.client.list_parts(**upload).get("Parts"):
-                    self.client.abort_multipart_upload(**upload)
-        except self.client.exceptions.ClientError as error:
-            # An empty upload is harmless, so a rejected request must not block the abort.
-            if status_of(error) not in (400, 403, 404, 405, 501):
-                raise
-
     def _has_mark(self, key: str, mark: str) -> bool:
         """Whether an object was created by the upload with this marker."""
         # With read permission, a 403 can only mean that the object does not exist.
