@@ -738,6 +738,10 @@ class RedisStore(NativeStore):
             change. The store can wait only with Redis 7.2 or later, which has the WAITAOF command.
             With False, or with an older server, a crash of the server's machine can lose the most
             recently prepared and committed changes.
+        may_lose_data: Whether a service may change a server that has no append-only file, which
+            is the default of Redis. Such a server loses committed changes if its process crashes,
+            while the other stores keep theirs. With False, the service rejects new requests that
+            would change such a server.
 
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")
@@ -754,11 +758,14 @@ class RedisStore(NativeStore):
         *,
         prefix: str = "",
         waits_for_disk: bool = True,
+        may_lose_data: bool = False,
     ) -> None:
         """Create the store. It connects on first use."""
         if not isinstance(prefix, str):
             raise ConfigError(f"prefix must be a str, got {prefix!r}")
-        self._prefix = prefix
+        if not isinstance(may_lose_data, bool):
+            raise ConfigError(f"may_lose_data must be True or False, got {may_lose_data!r}")
+        self._prefix, self._accepts_loss = prefix, may_lose_data
         native = self._create_native(
             name,
             url=checked_text(url, "url"),

@@ -303,7 +303,7 @@ STORE_SIGNATURES = {
     "serves_outbox=False, last_resource=None)",
     "MySqlStore": "(dsn, name='mysql', min_connections=1, max_connections=20, *, "
     "last_resource=False, serves_outbox=False)",
-    "RedisStore": "(url, name='redis', *, prefix='', waits_for_disk=True)",
+    "RedisStore": "(url, name='redis', *, prefix='', waits_for_disk=True, may_lose_data=False)",
 }
 
 LOCK_MANAGER_SIGNATURES = {

@@ -22,12 +22,15 @@ from unanimity import (
     ConfigError,
     CoordinationService,
     CoordinationType,
+    JournalEventBus,
     Outcome,
     PrepareRequest,
     StoreError,
     UnanimityError,
+    durable,
 )
 from unanimity.stores import FileStore, RedisStore
+from unanimity.testing import faults
 from waiting import until
 
 Make = Callable[..., CoordinationService]
@@ -133,6 +136,104 @@ def test_a_misconfigured_server_is_rejected(make_service: Make) -> None:
             assert "cache" in str(caught.value)
 
 
+NO_LOG = ("--appendonly", "no")
+
+
+def change(id, kind=CoordinationType.TWO_PHASE_COMMIT, stores=("cache", "papers")):
+    undo = {"compensation": {"type": "delete", "key": id}} if "saga" in kind.value else {}
+    made = request(id, *stores, operations=[put(id, "x", store, **undo) for store in stores])
+    made.coordination_type = kind
+    return made
+
+
+@pytest.mark.parametrize(
+    "kind", [it for it in CoordinationType if it is not CoordinationType.EVENT_SOURCING]
+)
+async def test_a_server_without_a_log_gets_no_new_change_until_it_has_one(kind, tmp_path):
+    with RedisServer(*NO_LOG) as server:
+        stores = {"cache": RedisStore(server.url()), "papers": FileStore(tmp_path / "papers")}
+        async with (
+            JournalEventBus(tmp_path / "bus.db") as bus,
+            CoordinationService(stores, event_bus=bus, journal=tmp_path / "journal.db") as service,
+        ):
+            refused = await service.coordinate_transaction(change("a", kind))
+            assert (refused.outcome, refused.code) == (Outcome.REFUSED, "store.paused")
+            assert "appendonly yes" in refused.error_message
+            assert "may_lose_data=True" in refused.error_message
+            assert [await it.get("a") for it in stores.values()] == [None, None]
+            assert (await service.coordinate_transaction(change("b", kind, ["papers"]))).success
+            async with service.transaction() as tx:
+                tx.on("cache").check("a", exists=False)
+                tx.on("papers").put("c", "x")
+
+            async def is_accepted():
+                return (await service.coordinate_transaction(change("a", kind))).success
+
+            server.ask("CONFIG", "SET", "appendonly", "yes")
+            await until(is_accepted, "the service has noticed the setting")
+            await service.wait_for("a", timeout=30)
+            assert await stores["cache"].get("a") == b"x"
+
+
+async def test_a_server_without_a_log_finishes_the_work_of_the_journal(tmp_path):
+    def service_with(**options):
+        stores = {"cache": RedisStore(server.url(), **options), "papers": FileStore(tmp_path / "p")}
+        config = {"timeouts": {"commit_phase_timeout_seconds": 1}}
+        return CoordinationService(stores, journal=tmp_path / "journal.db", config=config)
+
+    with RedisServer(*NO_LOG) as server:
+        service = service_with(may_lose_data=True)
+        with faults(service) as inject:
+            inject.drop("commit:cache", times=None)
+            async with service:
+                assert (await service.coordinate_transaction(change("open"))).success
+        assert server.values("open") == {}
+        service = service_with()
+        with faults(service):
+            async with service:
+                assert (await service.wait_for("open", timeout=30)).outcome is Outcome.COMMITTED
+        async with service_with() as service:
+            assert (await service.coordinate_transaction(change("open"))).success
+            assert (await service.coordinate_transaction(change("new"))).code == "store.paused"
+        assert server.values("open") == {"open": "x"}
+
+
+@durable.workflow
+async def put_on_message() -> None:
+    await durable.receive("go")
+    async with durable.transaction() as tx:
+        tx.on("cache").put(durable.run_id(), "x")
+
+
+async def test_without_a_log_an_open_run_finishes_and_a_new_one_waits(tmp_path):
+    def opened():
+        stores, journal = {"cache": RedisStore(server.url())}, tmp_path / "journal.db"
+        return CoordinationService(stores, journal=journal, workflows=[put_on_message])
+
+    with RedisServer(*NO_LOG) as server:
+        async with opened() as service:
+            earlier = await service.start_workflow(put_on_message)
+        async with opened() as service:
+            await service.send(earlier.id, "go")
+            assert (await service.wait_for(earlier.id, 60)).success
+            later = await service.start_workflow(put_on_message)
+            await service.send(later.id, "go")
+            await until(lambda: service._refusals.report()["latest"])
+            assert server.values(later.id) == {}
+            server.ask("CONFIG", "SET", "appendonly", "yes")
+            assert (await service.wait_for(later.id, 60)).success
+
+
+async def test_a_service_starts_once_the_eviction_policy_is_corrected():
+    with RedisServer("--maxmemory-policy", "allkeys-lru") as server:
+        service = CoordinationService({"cache": RedisStore(server.url())}, journal="memory:")
+        with pytest.raises(UnanimityError, match="allkeys-lru"):
+            await service.start()
+        server.ask("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+        async with service:
+            assert (await service.coordinate_transaction(change("a", stores=["cache"]))).success
+
+
 def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:
     makes: list[Callable[[], RedisStore]] = [
         lambda: RedisStore(""),
@@ -140,6 +241,7 @@ def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:
         lambda: RedisStore("http://u:secret@h"),
         lambda: RedisStore("redis://u:secret@h:port"),
         lambda: RedisStore("redis://h", ""),
+        lambda: RedisStore("redis://h", may_lose_data="no"),  # type: ignore[arg-type]
         lambda: RedisStore("redis://h", prefix=None),  # type: ignore[arg-type]
     ]
     for make in makes:
