@@ -159,7 +159,7 @@ pub struct SubscribeRequest {
     /// The handler timeout.
     pub timeout: Duration,
     /// Set for a named group that may have several types. On a durable bus, the subscription then
-    /// receives nothing before [`EventBus::begin`], so that the group can first add its other types.
+    /// receives nothing before [`EventBus::begin`], so that the group can add its other types.
     pub older: Option<OlderEvents>,
 }
 

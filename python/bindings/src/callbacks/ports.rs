@@ -75,7 +75,7 @@ impl Consensus for PythonConsensus {
 pub(crate) struct ListenerCounts {
     /// The number of events in flight to the bus.
     pub(crate) in_flight: Arc<AtomicUsize>,
-    /// The number of events dropped because too many were in flight, or the bus did not accept them.
+    /// The number of events dropped because too many were in flight, or the bus rejected them.
     pub(crate) dropped: AtomicU64,
     /// The number of exceptions raised by the bus.
     pub(crate) bus_errors: AtomicU64,

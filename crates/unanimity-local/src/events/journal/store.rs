@@ -185,7 +185,8 @@ fn rewind(connection: &Connection, group: i64, kind: &str, earliest: i64) -> Sql
         &format!(
             "INSERT INTO bus_lines SELECT ?1, stream, head - 1, head, kind, NULL, 0 FROM ({}) \
              WHERE true ON CONFLICT DO UPDATE SET handled = min(handled, excluded.handled), \
-             kind = iif(excluded.head < head, excluded.kind, kind), head = min(head, excluded.head)",
+             kind = iif(excluded.head < head, excluded.kind, kind), \
+             head = min(head, excluded.head)",
             first_events()
         ),
         params![group, kind, earliest],

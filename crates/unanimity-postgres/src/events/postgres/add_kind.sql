@@ -20,7 +20,7 @@ BEGIN
         ) GROUP BY e.stream
     ) AS firsts;
     IF v_firsts IS NOT NULL AND EXISTS (SELECT FROM bus_wishes WHERE group_id = v_group) THEN
-        -- With row locks, a claim that has already begun would read its events without the new type.
+        -- With row locks, a claim that has begun would read its events without the new type.
         LOCK TABLE bus_lines IN EXCLUSIVE MODE;
         IF EXISTS (
             SELECT FROM unnest(v_firsts) AS f(head) JOIN bus_events e ON e.position = f.head

@@ -22,7 +22,8 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::f
 
 /// First names the types on the channel $5, if any group wants them. The second and the fourth
 /// column count the session's stored events before and after the call.
-const PUBLISH: &str = "SELECT named.count, pg_stat_get_xact_tuples_inserted('bus_events'::regclass), \
+const PUBLISH: &str = "SELECT named.count, \
+     pg_stat_get_xact_tuples_inserted('bus_events'::regclass), \
      unanimity_bus_publish($1, $2, $3, $4), \
      pg_stat_get_xact_tuples_inserted('bus_events'::regclass) FROM (\
      SELECT count(pg_notify($5, $6)) WHERE EXISTS (\
