@@ -6,7 +6,6 @@ repeated.
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -47,18 +46,6 @@ def _answers(arguments: Namespace) -> Answers:
     return Answers(arguments.from_step, arguments.keep, arguments.allow)
 
 
-def _can_ask(arguments: Namespace) -> bool:
-    return sys.stdin.isatty() and sys.stderr.isatty() and not (arguments.json or arguments.dry_run)
-
-
-def _confirm(cleanup: Sequence[str]) -> None:
-    """Ask before a rerun that may reuse a step which the original's cleanup has undone."""
-    if cleanup:
-        warn(f"{note_on_cleanup(cleanup)}. Rerun without that? [y/N]")
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise InvalidRequest("no rerun was started")
-
-
 def rerun_verb(arguments: Namespace) -> int:
     """Run a finished run again, or print the plan."""
     operator, chosen = operator_of(arguments), (arguments.run, arguments.id, _answers(arguments))
@@ -70,8 +57,6 @@ def rerun_verb(arguments: Namespace) -> int:
     # A run that has its rerun has no plan. Any other error is raised again below.
     with suppress(InvalidRequest):
         cleanup = operator.plan_rerun(*chosen).cleanup
-    if _can_ask(arguments):
-        _confirm(cleanup)
     id = operator_of(arguments).rerun(*chosen, signed_reason(None))
     text, found = (
         f"the rerun of {plain(arguments.run)} is {plain(id)}",
@@ -96,9 +81,6 @@ def _selection(action: str, arguments: Namespace) -> Selection:
 def _change_runs(action: str, arguments: Namespace) -> int:
     """Act on all runs that match. Returns 1 if any could not be changed."""
     selection, reason = _selection(action, arguments), signed_reason(arguments.reason)
-    if action == "rerun" and _can_ask(arguments):
-        chosen = action, selection, reason, _answers(arguments)
-        _confirm(operator_of(arguments).change_runs(*chosen, True, lambda _: None).cleanup)
     bar: Progress | None = None
     with ExitStack() as stack:
 

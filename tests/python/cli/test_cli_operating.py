@@ -245,18 +245,15 @@ async def test_commands_mask_the_credentials_of_a_run_and_resume_its_workflow(tm
             assert "***" in shown and "topsecret9" not in shown
 
 
-async def test_a_rerun_takes_answers_and_asks_about_cleanup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_rerun_takes_answers_and_asks_about_cleanup(tmp_path: Path) -> None:
     incident = Incident(str(tmp_path / "journal.db"), None)
     async with incident.worker() as service:
         await incident.start(service, incident.reworded, "failed", "a", "b")
-    assert "report() cleaned up" in await command(incident, "rerun", "a", "--keep=note")
-    monkeypatch.setattr("unanimity.cli.operating._can_ask", lambda _: True)
-    monkeypatch.setattr("sys.stdin", StringIO("n\ny\n"))
-    assert "no rerun was started" in await command(incident, "rerun", "b", code=1)
-    said = await command(incident, "rerun-all", "--state=failed", "--allow=note")
-    assert "[y/N]" in said and "1 rerun, 1 skipped; report() cleaned up" in said
+    said = await command(incident, "rerun", "a", "--keep=note", "--allow=report")
+    assert "report() cleaned up" in said
+    assert "report() cleaned up" in await command(incident, "rerun", "b", code=1)
+    said = await command(incident, "rerun-all", "--state=failed", "--allow=note", "--allow=report")
+    assert "1 rerun, 1 skipped; report() cleaned up" in said
     incident.is_fixed = True
     async with incident.worker() as service:
         for id in "ab":

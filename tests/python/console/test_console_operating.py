@@ -207,11 +207,11 @@ async def test_a_rerun_takes_answers_and_names_the_cleanup(incident: Incident) -
         await incident.start(service, incident.reworded, "failed", "a", "b")
         incident.is_fixed = True
         await tab.open("/run?id=a")
-        await tab.press("Plan a rerun", keep="other, note")
+        await tab.press("Plan a rerun", keep="other, note", allow="report")
         assert "report() cleaned up" in await tab.finish()
         await tab.press("Start the rerun")
         await tab.open("/workflows?state=failed")
-        await tab.press("Rerun all", allow="note")
+        await tab.press("Rerun all", allow="note, report")
         assert "report() cleaned up" in await tab.finish()
         await tab.press("Rerun 1 run")
         await tab.finish()

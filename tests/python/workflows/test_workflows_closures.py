@@ -152,11 +152,31 @@ async def test_a_builtin_without_a_signature_and_groups_are_accepted():
         assert await (await service.start_workflow(flow)).result() == ({}, [2, 1])
 
 
-async def test_a_variable_that_a_loop_changes_before_the_attempt_is_reported(caplog):
+@pytest.mark.parametrize("items", ["ab", [1.5, 2.5], [["a"], ["b"]], [{"id": 1}, {"id": 2}]])
+async def test_a_call_whose_variable_a_loop_has_rebound_is_parked_before_it_runs(items):
+    paid = []
+
     @durable.workflow
     async def flow():
-        await asyncio.gather(*(durable.call("show", lambda: it) for it in "ab"))  # noqa: B023
+        await asyncio.gather(*(durable.call("pay", lambda: paid.append(it)) for it in items))  # noqa: B023
 
     async with memory_service(workflows=[flow]) as service:
-        await (await service.start_workflow(flow)).result()
-    assert caplog.text.count("bind it with functools.partial") == 1
+        await shows(await service.start_workflow(flow), "bind it with functools.partial")
+    assert paid in ([], [items[-1]])
+
+
+async def test_a_call_may_change_its_own_object_before_it_is_retried():
+    @durable.workflow
+    async def flow():
+        order = {"id": 1}
+
+        def pay():
+            if "payment_id" not in order:
+                order["payment_id"] = 2
+                raise ConnectionError
+            return order["payment_id"]
+
+        return await durable.call("pay", pay)
+
+    async with memory_service(workflows=[flow]) as service:
+        assert await (await service.start_workflow(flow)).result(30) == 2

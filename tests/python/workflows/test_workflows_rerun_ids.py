@@ -104,7 +104,9 @@ async def test_only_generated_ids_keep_the_random_values(
             await run.result(PATIENCE)
         is_broken = False
         with suppress(UnanimityError, durable.StepFailed):
-            results.append(await (await run.rerun()).result(PATIENCE))
+            # Only the operator knows that the code does not come from the earlier draw.
+            allow = ["book"] if draws_first and code == "constant" else []
+            results.append(await (await run.rerun(allow=allow)).result(PATIENCE))
     assert (bool(results), len(records)) == (completes, 1)
     assert code not in RANDOM_CODES or len(set(bookings)) == len(bookings)
 
@@ -142,3 +144,30 @@ async def test_no_stop_advises_keeping_a_call_whose_id_is_drawn_anew(
         with pytest.raises((UnanimityError, durable.StepFailed), match="rerun with") as stop:
             await (await run.rerun()).result(PATIENCE)
     assert "keep=" not in str(stop.value)
+
+
+async def test_a_compensated_step_does_not_get_a_code_from_the_old_random_values() -> None:
+    async def cancel(code: int) -> None:
+        pass
+
+    @durable.step(compensation=cancel)
+    async def book(code: int) -> None:
+        pass
+
+    @durable.transaction
+    async def record(tx: Any, id: str) -> None:
+        tx.on("guests").put(id, "known")
+
+    @durable.workflow
+    async def stay() -> None:
+        id = durable.uuid4()
+        await book(id.int % 997)
+        await record(str(id))
+        raise LookupError
+
+    stores = {"guests": MemoryStore()}
+    async with CoordinationService(stores, journal="memory:", workflows=[stay]) as service:
+        run = await service.start_workflow(stay)
+        await service.wait_for(run.id, PATIENCE)
+        with pytest.raises(UnanimityError, match=r"old random values.*allow=\['book'\]"):
+            await run.rerun()

@@ -539,7 +539,7 @@ async def test_an_error_that_was_handled_with_an_alternative_is_not_retried():
         run = await failed(service, order)
         world.fix()
         assert "cleaned up" in (await run.rerun(dry_run=True)).steps[-1].reason
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["transaction"])).result(30)
         assert (world.since_fix, await STORES["rows"].get("state")) == (["ship"], "shipped")
 
 
@@ -1093,24 +1093,38 @@ async def test_a_step_that_has_an_alternative_is_not_made_with_a_new_reservation
     assert world.since_fix == ["reserve", "undo reserve", "close"]
 
 
-async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
-    world = World("card", "voucher")
-    card, voucher = world.step("card"), world.step("voucher")
+@pytest.mark.parametrize(
+    ("answer", "calls"),
+    [({"from_step": "charge"}, ["charge", "ship"]), ({"allow": ["refund"]}, ["ship"])],
+)
+@pytest.mark.parametrize("is_in_child", [False, True])
+async def test_a_rerun_asks_whether_the_cleanup_has_undone_a_step(answer, calls, is_in_child):
+    world = World("ship")
+    charge, ship, refund = map(world.step, ("charge", "ship", "refund"))
+
+    @durable.workflow
+    async def deliver() -> None:
+        try:
+            await ship()
+        except ValueError:
+            await refund()
+            raise
 
     @durable.workflow
     async def order() -> None:
-        try:
-            await card()
-        except ValueError:
-            with suppress(ValueError):
-                await voucher()
-            raise
+        await charge()
+        await (deliver if is_in_child else deliver.function)()
 
-    async with memory_service(workflows=[order]) as service:
+    async with memory_service(workflows=[order, deliver]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun()).result(30)
-    await until(lambda: "voucher() cleaned up after the error" in caplog.text)
+        for no_answer in ({}, {"allow": ["ship"]}):
+            with pytest.raises(InvalidRequest, match=r"refund\(\) cleaned up.*allow=\['refund'\]"):
+                await run.rerun(**no_answer)
+        for dry_run in (True, False):
+            assert (await service.rerun_workflows(workflow=order, dry_run=dry_run)).failed == 1
+        await (await run.rerun(**answer)).result(30)
+    assert world.since_fix == calls
 
 
 @pytest.mark.parametrize("option", ["pivot", "undone"])
@@ -1884,7 +1898,7 @@ async def test_no_notice_of_a_success_gets_the_key_of_a_failure_in_a_branch(plac
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         is_down = False
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["notify"] * (len(bad) < 4))).result(30)
 
 
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -1909,7 +1923,7 @@ async def test_a_wait_whose_timeout_has_ended_the_run_begins_again(is_reported):
         await skip_time(service, 4_000)
         await shows(run, "failed")
         world.fix()
-        again = await run.rerun()
+        again = await run.rerun(allow=["notify"] * is_reported)
         await skip_time(service, 3_000)
         assert await again.send("answer")
         await again.result(30)

@@ -450,7 +450,8 @@ async def rerun_all(
             repeats += 1
             return False
         if dry_run:
-            cleanup.update((await plan_of(workflows, run, None, answers)).cleanup)
+            plan = await plan_of(workflows, run, None, answers, needs_answers=True)
+            cleanup.update(plan.cleanup)
             return True
         started, is_new = await rerun(workflows, run, None, answers, at)
         cleanup.update(started["cleanup"])

@@ -15,7 +15,6 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from ..._base.arguments import NAME_MAX, checked_text
-from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, WORKFLOW_KEY
 from ..._coordination.internals import TransactionInternals
@@ -40,9 +39,8 @@ if TYPE_CHECKING:
     from ..._observe.history.records import CoordinationRecord
     from ..worker.service_workflows import Workflows
 
-_logger = logger("unanimity.workflows")
-
 _ATTEMPTS = 5
+_FRESH = ("compensated", "chosen", "dependent")
 _REASONS = {
     "reused": "its result still holds",
     "repeated": "it did not complete, and keeps its idempotency key",
@@ -116,9 +114,9 @@ class RerunPlan(Printed):
 
     `cleanup` names the calls that the original run made while it was handling its error, such as a
     refund in an `except` block. Read-only calls are not listed. The rerun does not undo these
-    calls. If one of them has undone a step, as a refund undoes a charge, the rerun would still
-    treat that step as completed. To execute the step again, pass its name to `rerun` as
-    `from_step`.
+    calls. If one of them may have undone a completed step, as a refund undoes a charge, `rerun`
+    raises `InvalidRequest`. Pass that step's name as `from_step` to execute it again, or name the
+    cleanup calls in `allow` if they have undone nothing.
 
     Examples:
         >>> from unanimity import durable
@@ -167,9 +165,12 @@ class RerunPlan(Printed):
 
 
 def note_on_cleanup(names: Iterable[str]) -> str:
-    """Warn that a rerun does not know what the cleanup of its original has undone."""
+    """Say that a rerun does not know what the cleanup of its original has undone."""
     shown = ", ".join(f"{it}()" for it in names)
-    return f"{shown} cleaned up after the error; if that undid a step, name the step in from_step"
+    return (
+        f"{shown} cleaned up after the error; if that undid a step, name the step in from_step, "
+        "and otherwise name the cleanup in allow"
+    )
 
 
 def _link_id(run: CoordinationRecord) -> str:
@@ -260,13 +261,66 @@ def _is_internal(call: dict[str, Any]) -> bool:
     return Policy.is_internal(json.dumps(call["target"]))
 
 
-def _cleanup_in(plan: dict[str, Any]) -> Iterator[str]:
+def _plans_in(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield a plan, and those of the children that run again."""
+    yield plan
     for call in plan["calls"]:
-        is_change = call["fate"] in ("reused", "repeated") and "is_read_only" not in call["target"]
-        if is_change and "is_cleanup" in call and not _is_internal(call):
-            yield call["target"]["name"]
-        elif call["child"] and not _is_reused(call):
-            yield from _cleanup_in(call["child"])
+        if call["child"] and not _is_reused(call):
+            yield from _plans_in(call["child"])
+
+
+def _may_change(call: dict[str, Any]) -> bool:
+    return "is_read_only" not in call["target"] and not _is_internal(call)
+
+
+def _changes_in(plan: dict[str, Any]) -> list[dict[str, Any]]:
+    return [it for one in _plans_in(plan) for it in one["calls"] if _may_change(it)]
+
+
+def _cleanup_in(plan: dict[str, Any]) -> set[str]:
+    lasting = (it for it in _changes_in(plan) if it["fate"] in ("reused", "repeated"))
+    return {it["target"]["name"] for it in lasting if "is_cleanup" in it}
+
+
+def _doubted_cleanup(plan: dict[str, Any]) -> set[str]:
+    """Return the cleanup calls that may have undone a change whose result would be reused."""
+    fates = {it["fate"] for it in _changes_in(plan) if "is_cleanup" not in it}
+    return _cleanup_in(plan) if "reused" in fates and "chosen" not in fates else set()
+
+
+def _scalars_in(value: object) -> set[object]:
+    if isinstance(value, (dict, list)):
+        return set().union(*map(_scalars_in, value.values() if isinstance(value, dict) else value))
+    return set() if value is None or isinstance(value, bool) else {repr(value)}
+
+
+def _with_old_random_values(plan: dict[str, Any], given: set[object]) -> Iterator[str]:
+    """Yield the calls that start afresh, but may get arguments from the original's draws."""
+    fresh = [it for it in plan["calls"] if it["fate"] in _FRESH and "is_handled" not in it]
+    if plan["keeps_seed"] and fresh:
+        first = min(it["made"] for it in fresh)
+        draws = [it["made"] for it in plan["calls"] if "draws" in it and it["made"] >= first]
+        for call in filter(_may_change, fresh):
+            is_given = call["arguments"] is not None and _scalars_in(call["arguments"]) <= given
+            if draws and min(draws) <= call["made"] and not is_given:
+                yield call["target"]["name"]
+
+
+def _check_answered(run: CoordinationRecord, plan: dict[str, Any]) -> None:
+    """Raise `InvalidRequest` if only the operator can know whether the rerun would be right."""
+    answered, given = {*plan["allow"], *plan["keep"]}, _scalars_in(run.operations[0]["arguments"])
+    drawn = {it for one in _plans_in(plan) for it in _with_old_random_values(one, given)}
+    if names := sorted(_doubted_cleanup(plan) - answered):
+        problem = f"{note_on_cleanup(names)}: allow={names!r}"
+    elif names := sorted(drawn - set(plan["allow"])):
+        problem = (
+            "it needs its old random values to reach a completed call, so a call that runs again "
+            "could get an id or a code that it has already used; start a new run, or if no "
+            f"argument of these calls comes from a random value, rerun with allow={names!r}"
+        )
+    else:
+        return
+    raise InvalidRequest(f"the run '{plan['of']}' cannot be run again: {problem}")
 
 
 def _planned(call: dict[str, Any]) -> PlannedStep:
@@ -287,19 +341,27 @@ def _planned(call: dict[str, Any]) -> PlannedStep:
 
 def _plan(id: str, plan: dict[str, Any]) -> RerunPlan:
     steps = tuple(_planned(it) for it in plan["calls"] if not _is_internal(it))
-    cleanup = sorted(set(_cleanup_in(plan)))
+    cleanup = sorted(_cleanup_in(plan))
     return RerunPlan(plan["of"], id, steps, tuple(plan["dropped_topics"]), tuple(cleanup))
 
 
 async def plan_of(
-    workflows: Workflows, run: CoordinationRecord, id: str | None, answers: Answers
+    workflows: Workflows,
+    run: CoordinationRecord,
+    id: str | None,
+    answers: Answers,
+    *,
+    needs_answers: bool = False,
 ) -> RerunPlan:
-    """Return what `rerun` would do, and change nothing."""
+    """Return what `rerun` would do, and change nothing. A plan helps to choose the answers."""
     new_id = _new_id(run, id)
     if (link := await find_link(workflows.internals.describe, run)) is not None:
         raise _was_rerun(run, link.metadata[ANSWER_KEY])
     await _check_unused(workflows, new_id)
-    return _plan(new_id, await _inheritance(workflows, run, answers))
+    inheritance = await _inheritance(workflows, run, answers)
+    if needs_answers:
+        _check_answered(run, inheritance)
+    return _plan(new_id, inheritance)
 
 
 def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
@@ -339,14 +401,13 @@ async def rerun(
             if tries.is_committed:
                 return
             await _check_unused(workflows, new_id)
-        cleanup = list(_plan(new_id, inheritance).cleanup)
+        _check_answered(run, inheritance)
+        cleanup = sorted(_cleanup_in(inheritance))
         async with tries.transaction() as tx:
             start = {**_start_of(run, new_id, at), "rerun": inheritance}
             TransactionInternals(tx).add(INBOX_STORE, "start", start)
             link = {"id": new_id, "incarnation": start["at"], "cleanup": cleanup}
             tries.record(tx, link | answers.given())
-        if cleanup:
-            _logger.warning("in the original of the run %s, %s", new_id, note_on_cleanup(cleanup))
 
     await tries.read_earlier()
     await tries.run(attempt)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from functools import partial
+from contextlib import suppress
 from typing import Any
 
 from ..._base.log import logger
 from ..._engine import digest_of_call
 from ..._exceptions import InvalidUse
 from ..._stores import is_async
-from ..replay.inline_step_fingerprints import LongValues, arguments_with, fingerprint_of
+from ..replay.inline_step_fingerprints import (
+    LongValues,
+    arguments_with,
+    bound_values,
+    fingerprint_of,
+)
 from ..replay.recorded_values import Shape
 from ..replay.run_state import Run, current_run
 from .decorators import StepFunction, StepOptions, checked_name, for_call, policy_of
@@ -20,6 +25,7 @@ _logger = logger("unanimity.workflows")
 
 _DEFAULTS = StepOptions()
 _LONG_VALUES_PATCH = "unanimity.long values"
+_COMPARED = (str, bytes, int, float, tuple, list, dict, set)
 
 
 class _ClosureShape(Shape):
@@ -85,15 +91,34 @@ class _BoundClosure(_Closure):
         return not has_moved
 
 
-def _warn_if_rebound(
-    name: str, function: Callable[[], Any], values: LongValues, fingerprint: str
-) -> None:
-    if values.fingerprint(function)[0] != fingerprint:
-        _logger.warning(
-            "a variable of the function of durable.call(%r) has changed since the call, for "
-            "example in a loop; bind it with functools.partial",
-            name,
-        )
+class _Binding:
+    """What a function was bound to when the workflow called it."""
+
+    def __init__(self, function: Callable[[], Any], values: LongValues, digest: str | None) -> None:
+        self._function, self._values, self._digest = function, values, digest
+        self._bound = bound_values(function)
+
+    def check(self) -> None:
+        """Raise `InvalidUse` if an attempt would see other values."""
+        now = bound_values(self._function)
+        is_same = all(_is_same(it, now.get(name)) for name, it in self._bound.items())
+        if is_same and self._digest is not None:
+            is_same = self._values.fingerprint(self._function)[0] == self._digest
+        if not is_same:
+            raise InvalidUse(
+                "a variable of its function has changed since durable.call(), for example in a "
+                "loop; bind it with functools.partial"
+            )
+        # From now on, the function itself may change the ids in its objects.
+        self._digest = None
+
+
+def _is_same(old: object, new: object) -> bool:
+    if old is not new and type(old) is type(new) and type(old) in _COMPARED:
+        # A member, such as an array, may have no truth value.
+        with suppress(Exception):
+            return old == new
+    return old is new
 
 
 def _recorded_form(run: Run, function: Callable[[], Any], fingerprint: str) -> str:
@@ -114,11 +139,12 @@ def call_function(
     """Call a user's function as a step, with the fingerprint of the values that it is bound to."""
     run = current_run("durable.call()")
     fingerprint, is_long = run.long_values.fingerprint(function)
+    check = _Binding(function, run.long_values, fingerprint).check
     if fingerprint is None or not callable(function):
-        return call_closure(name, function, options)
+        return call_closure(name, function, options, check=check)
     step = _BoundClosure(name, function, options, function)
     step.changes = run.changed_closures
-    step.shape.check = partial(_warn_if_rebound, name, function, run.long_values, fingerprint)
+    step.shape.check = check
     if is_long:
         fingerprint = _recorded_form(run, function, fingerprint)
     if ("recorded", name, fingerprint) in step.changes:
@@ -136,6 +162,7 @@ def call_closure(
     *,
     code: Callable[..., Any] | None = None,
     fingerprint: str | None = None,
+    check: Callable[[], None] | None = None,
 ) -> Coroutine[Any, Any, Any]:
     """Call a function as a step, and record only its name, its fingerprint and its result.
 
@@ -147,4 +174,5 @@ def call_closure(
     if not callable(function):
         raise InvalidUse(f"durable.call() needs a function without arguments, got {function!r}")
     step = _Closure(name, function, options, code or function)
+    step.shape.check = check
     return run.later(name, arguments_with(fingerprint), options, for_call(step, run, {}))

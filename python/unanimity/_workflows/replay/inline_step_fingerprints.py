@@ -58,7 +58,7 @@ def fingerprint_of(function: Callable[..., Any]) -> str | None:
 
     This is the form of earlier releases, which hash even long values in full.
     """
-    scalars = scalars_in({name: _identity(it) for name, it in _bound_values(function).items()})
+    scalars = scalars_in({name: _identity(it) for name, it in bound_values(function).items()})
     return digest_of(scalars) if scalars else None
 
 
@@ -72,7 +72,7 @@ class LongValues:
 
     def fingerprint(self, function: Callable[..., Any]) -> tuple[str | None, bool]:
         """Return a fingerprint, and whether a long value makes it differ from `fingerprint_of`."""
-        values = sorted(_bound_values(function).items(), key=lambda it: it[0])
+        values = sorted(bound_values(function).items(), key=lambda it: it[0])
         found = {name: self._entry(_identity(value)) for name, value in values}
         scalars = [(name, it[1]) for name, it in found.items() if it[1] is not None]
         return digest_of(scalars) if scalars else None, any(it[2] for it in found.values())
@@ -139,11 +139,11 @@ def _described(value: object, depth: int = 0) -> object:
     return None
 
 
-def _bound_values(function: Any) -> dict[str, object]:
+def bound_values(function: Any) -> dict[str, object]:
     """Return what a function receives without being passed anything, by name or position."""
     if isinstance(function, partial):
         positional = {str(place): it for place, it in enumerate(function.args)}
-        inner = {f"func.{name}": it for name, it in _bound_values(function.func).items()}
+        inner = {f"func.{name}": it for name, it in bound_values(function.func).items()}
         return inner | positional | function.keywords
     values: dict[str, object] = {"__self__": getattr(function, "__self__", None)}
     function = getattr(function, "__func__", function)
