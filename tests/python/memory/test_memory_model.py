@@ -184,12 +184,8 @@ async def test_derived_texts_belong_to_an_owner_that_their_source_gets_later(sto
 
 
 SUMMARY = derive("fact1", 1, "fact0", subject="ann")
+REWRITE = put("fact1", text=text_of(3), subject="ann")
 SECOND, GAIN = derive("fact2", 2, "fact1"), put("fact0", text=text_of(0), subject="bob")
-ONLY_LOGGED = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="unanimity_memory_changes"),
-    reason="a text that is only in the log gains no owner",
-)
 
 
 @pytest.mark.parametrize(
@@ -203,11 +199,14 @@ ONLY_LOGGED = pytest.mark.xfail(
         pytest.param(
             [SUMMARY, SECOND, forget("fact1"), GAIN, "revert", forget("fact2")], id="restored"
         ),
-        pytest.param([SUMMARY, forget("fact1"), GAIN], id="forgotten", marks=ONLY_LOGGED),
+        pytest.param([SUMMARY, forget("fact1"), GAIN], id="forgotten"),
+        pytest.param([SUMMARY, SECOND, forget("fact1"), GAIN], id="forgotten with its own"),
+        pytest.param([SUMMARY, REWRITE, GAIN], id="rewritten"),
+        pytest.param([SUMMARY, REWRITE, GAIN, forget("fact1")], id="rewritten and forgotten"),
         pytest.param(
             [SUMMARY, derive("fact1", 3, "fact0", subject="ann"), GAIN],
             id="replaced",
-            marks=[ONLY_LOGGED, pytest.mark.long],
+            marks=pytest.mark.long,
         ),
         pytest.param([Propose([[SUMMARY]]), GAIN, forget("fact0")], id="source forgotten"),
     ],

@@ -12,13 +12,15 @@ from ..._base.batches import batches
 from ..._base.times import sortable_time
 from ..._tables import Operation
 from ..facts.change_log import ChangeLog, missing_owners
-from ..facts.links import DOCUMENT, FACT, Links, LinkTable
+from ..facts.links import DOCUMENT, FACT, Links, LinkTable, Source
 from ..facts.marks import commit_private
-from ..facts.owners import RUN_PREFIX, OwnerTable, owner_of, owners_of, recorded
+from ..facts.owners import RUN_PREFIX, OwnerTable, State, owner_of, owners_of, recorded
 from ..facts.provenance import (
+    STALE,
     SourceKey,
     chunks_of,
     derived_ids,
+    digest_of,
     document_of,
     document_version,
     propagate,
@@ -114,9 +116,11 @@ class FactErasure:
         owners, ids, positions = self._person.owners, current | mentioning | pending, []
         for subject in self._person.spellings:
             ids |= await self._log.ids_of(subject, owner_of(subject))
+        gained: dict[Source, int] = {}
         leading, names = set(current), {*ids, *map(document_of, ids)}
         for some in batches(sorted(ids), _IDS_PER_BATCH):
             later: dict[tuple[str, str], set[str]] = {}
+            last: dict[str, int] = {}
             for row, old, new in reversed([it async for it in self._log.states(some)]):
                 id, known = row["id"], owners_of(old, new)
                 known.update(recorded(old) if row["has_versions"] else ())
@@ -134,7 +138,48 @@ class FactErasure:
                 if is_own:
                     positions.append(row["position"])
                     self.logged.add(id)
-        return self._log.erase(positions)
+                    end, had = last.setdefault(id, row["position"]), owners_of(old)
+                    is_same = old and new and old["text"] == new["text"]
+                    if not had or (is_same and owners_of(new) & owners - had):
+                        gained |= dict.fromkeys(_as_sources(id, old), end)
+        return self._log.erase(positions) + await self._derived_earlier(gained)
+
+    async def _derived_earlier(self, gained: dict[Source, int]) -> list[Operation]:
+        """Delete the old texts that were derived from a source before it became the person's.
+
+        Only current facts get a source's new owner. `gained` has the last position of each source.
+        """
+        derived, level = await self._log.derived_ids() if gained else {}, set(gained)
+        positions, versions = set[int](), set[tuple[str, str]]()
+
+        def end_of(state: State, position: int) -> int:
+            sources = Links.from_rows(state["links"]).sources if state else ()
+            keys = (it if it.kind == FACT else it._replace(digest="") for it in sources)
+            return max((end for it in keys if (end := gained.get(it, 0)) > position), default=0)
+
+        while level:
+            ids, level = {id for it in level for id in derived.get(it[:2], ())}, set()
+            for some in batches(sorted(ids), _IDS_PER_BATCH):
+                in_history = set[str]()
+                async for row, old, new in self._log.states(some):
+                    id, position = row["id"], row["position"]
+                    ends = end_of(old, position), end_of(new, position)
+                    if any(ends) or (row["has_versions"] and id in in_history):
+                        positions.add(position)
+                        self.logged.add(id)
+                    if row["has_versions"]:
+                        in_history.discard(id)
+                    elif ends[0]:
+                        in_history.add(id)
+                        versions.add((id, row["since"]))
+                    for state, end in zip((old, new), ends, strict=True):
+                        more = {it for it in _as_sources(id, state) if gained.get(it, 0) < end}
+                        gained |= dict.fromkeys(more, end)
+                        level |= more
+        own = f"FROM {self._table.quoted(f'{self._table.bare_name}_history')} WHERE id = ?"
+        delete = f"DELETE {own} AND since = ? AND since < (SELECT max(since) {own})"
+        deletions = [self._table.execute(delete, id, since, id) for id, since in sorted(versions)]
+        return self._log.erase(sorted(positions)) + deletions
 
     async def _left_by_earlier_releases(self) -> tuple[dict[str, str | None], list[Operation]]:
         """Take over the facts that their erasures have left stale."""
@@ -161,3 +206,12 @@ class FactErasure:
             return {id: links for id, (_, links) in found.items()}
 
         return await propagate(versions, read_derived)
+
+
+def _as_sources(id: str, state: State) -> list[Source]:
+    """Return how a derived fact links to this state. Any version of a document counts."""
+    if state is None:
+        return []
+    version = STALE if Links.from_rows(state["links"]).is_stale else digest_of(state["text"])
+    document = document_of(id)
+    return [Source(FACT, id, version), *([Source(DOCUMENT, document, "")] if document else [])]

@@ -145,6 +145,15 @@ class ChangeLog:
         )
         return {it["id"] for it in await self._table.fetch(select, subject, subject, f"%{owner}%")}
 
+    async def derived_ids(self) -> dict[tuple[str, str], set[str]]:
+        """Return the facts that were ever derived from each source, by its kind and name."""
+        select = f"SELECT DISTINCT id, sources FROM {self._name} WHERE change IS NOT NULL"
+        derived = defaultdict(set)
+        for row in await self._table.fetch(f"{select} AND sources IS NOT NULL"):
+            for kind, name in json.loads(row["sources"]):
+                derived[kind, name].add(row["id"])
+        return derived
+
     async def states(
         self, ids: Collection[str] | None = None
     ) -> AsyncIterator[tuple[dict[str, Any], State, State]]:
