@@ -23,11 +23,10 @@ from uuid import UUID
 
 from ._base.arguments import checked_text
 from ._base.batches import batches
-from ._base.log import logger
 from ._base.times import sortable_time
 from ._coordination.internals import Internals, TransactionInternals
 from ._coordination.transactions.block import Transaction
-from ._exceptions import InvalidRequest
+from ._exceptions import InvalidRequest, InvalidUse
 from ._governance.drafts.recording import is_recording
 from ._governance.facts.change_log import missing_owners
 from ._governance.facts.links import NO_LINKS, Relation
@@ -69,7 +68,6 @@ if TYPE_CHECKING:
 
 __all__ = ["DocumentChanges", "Fact", "FactVersion", "Memory", "MemoryChange", "Relation"]
 
-_logger = logger("unanimity.memory")
 
 _JOURNAL_VALUES_MAX = 256
 _FORGET_BATCH = 1000
@@ -247,10 +245,9 @@ class Memory(AsyncResource):
         if isinstance(tx, Transaction):
             TransactionInternals(tx).expect_await(call)
         elif tx is None and is_recording(self.service):
-            _logger.warning(
-                "%s() was called without tx= while a draft was being collected, so it takes "
-                "effect without a review",
-                call.__name__,
+            raise InvalidUse(
+                f"{call.__name__}() was called without tx= in a draft's function, so it would take "
+                "effect without a review; pass tx=tx, or call it outside that function"
             )
 
     @noted_by(_note_call)

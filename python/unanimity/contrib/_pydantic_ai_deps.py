@@ -28,7 +28,7 @@ _LOG = logger("unanimity.workflows")
 
 # These keys are stored data. Earlier releases ignore the first in the result of a tool.
 _CHANGED, _RESULT = "unanimity.changed_deps", "unanimity.result"
-# Every step examines the deps twice, so the rest of a larger field is left out.
+# Every step examines the deps twice, so a larger field is rejected.
 _VALUES_MAX = 100_000
 # The other items of a dict count as one field.
 _KEYS_MAX = 1_000
@@ -99,10 +99,14 @@ def _digest(root: object, field: str = "") -> str:
                 if not isinstance(value, (tuple, frozenset)):
                     seen[id(value)] = len(seen), value
                 if len(parts) > room:
-                    _warn_too_large(field)
+                    raise InvalidUse(
+                        f"ctx.deps{field} has more than {_VALUES_MAX:,} values, which is too many "
+                        "to check that no step changes them; keep them in an attribute whose name "
+                        "begins with an underscore, and do not change them in a step"
+                    )
                 level[place] = kind.__name__, len(parts)
-                below += parts[:room]
-                room = max(room - len(parts), 0)
+                below += parts
+                room -= len(parts)
         digest.update(ascii(level).encode())
         level = below
     return digest.hexdigest()[:16]
@@ -116,17 +120,6 @@ def _token_of(value: object) -> object:
         return hex(value)
     # A client that is created on first use is not a change.
     return str(value) if isinstance(value, _SCALARS) else None
-
-
-@lru_cache(maxsize=1_000)
-def _warn_too_large(field: str) -> None:
-    _LOG.warning(
-        "ctx.deps%s has more than %s values, and the rest is not checked for changes; if a step "
-        "changes it, a run that is resumed later silently lacks that change. %s",
-        field,
-        f"{_VALUES_MAX:,}",
-        _ADVICE,
-    )
 
 
 def _parts_of(value: Any) -> list[object] | None:

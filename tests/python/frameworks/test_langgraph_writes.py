@@ -365,7 +365,7 @@ def test_a_transcript_channel_matches_the_reference(memory: sync.Memory) -> None
 # ---- embedding and filters ----------------------------------------------------------------------
 
 
-def test_unindexed_values_never_reach_the_model_and_a_failing_model_loses_nothing() -> None:
+def test_unindexed_values_never_reach_the_model_and_a_failing_model_fails_the_write() -> None:
     sent: list[str] = []
     is_down = False
 
@@ -388,15 +388,15 @@ def test_unindexed_values_never_reach_the_model_and_a_failing_model_loses_nothin
         compiled(chain(node), memory).invoke({"said": []}, CONFIG)
         assert memory.compare().is_same and len(memory.recall("tea")) == 1
         is_down = True
-        store.put(ANN, "late", {"text": "sea"})
+        with pytest.raises(ValueError, match="400"):
+            store.put(ANN, "late", {"text": "sea"})
         is_down = False
+        assert store.get(ANN, "late") is None
+        store.put(ANN, "late", {"text": "sea"})
 
         def ranked() -> dict[str, bool]:
             return {one.key: one.score is not None for one in store.search(ANN, query="tea")}
 
-        assert ranked() == {"long": True, "late": False, "hidden": False, "other": False}
-        assert not memory.compare().is_same
-        memory.compare(repair=True)
         assert ranked() == {"long": True, "late": True, "hidden": False, "other": False}
         assert store.get(ANN, "long").value == {"text": "tea " * 50_000}
     assert not any("secret" in text or len(text) > 30_000 for text in sent)

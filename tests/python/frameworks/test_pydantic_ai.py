@@ -497,12 +497,8 @@ def test_a_change_to_large_deps_or_to_any_key_is_noticed(deps: Any, change: Any)
     assert digests_of(changed) != before
 
 
-def test_deps_that_are_too_large_to_check_cause_one_warning(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_deps_that_are_too_large_to_check_are_rejected() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
-    for _ in range(2):
+    with pytest.raises(InvalidUse, match=r"ctx.deps\['pages'\] has more than 100,000 values"):
         digests_of({"cycle": cycle, "pages": [0] * 200_000})
-    [message] = caplog.messages
-    assert message.startswith("ctx.deps['pages'] has more than 100,000 values")

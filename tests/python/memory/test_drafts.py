@@ -408,14 +408,14 @@ async def test_erase_does_not_confuse_ids_with_subjects(memory):
     assert [it.id for it in await memory.service.drafts()] == [kept.id]
 
 
-async def test_mistakes_in_a_drafts_function_are_reported_as_such(memory, caplog):
+async def test_mistakes_in_a_drafts_function_are_reported_as_such(memory):
     draft = memory.service.draft("A draft")
     with pytest.raises(InvalidUse, match="is being added to it"):
         await draft.add(lambda tx: draft.add(merge, ["1"]))
     await draft.add(lambda tx: memory.forget("2", tx=tx))
-    assert "without tx=" not in caplog.text
-    await draft.add(lambda tx: memory.forget("1"))
-    assert "forget() was called without tx=" in caplog.text
+    with pytest.raises(InvalidUse, match=r"forget\(\) was called without tx="):
+        await draft.add(lambda tx: memory.forget("1"))
+    assert await memory.get("1") is not None
     await draft.add(lambda tx: tx.on("rows").execute("DELETE FROM nothing_here", expect_rows=1))
     with pytest.raises(TransactionAborted, match="no such table"):
         await (await draft.propose("editors")).approve(by="bob")

@@ -494,6 +494,11 @@ def test_an_invalid_fact_is_rejected_and_changes_nothing(tmp_path: Path) -> None
                     {"where": {"cups": {"$gtt": 1}}},
                     r"unknown operator '\$gtt'; did you mean '\$gt'",
                 ),
+                ({"where": {"$or": [{"cups": 1}]}}, r"cannot have the operator '\$or'"),
+                ({"where": {"cups": {"gte": 1}}}, r"'gte'; did you mean '\$gte'"),
+                ({"where": {"cups": {"$gte": 1, "lt": 3}}}, r"'lt'; did you mean '\$lt'"),
+                ({"where": {"cups": {"$size": 1}}}, r"unknown operator '\$size'"),
+                ({"where": {"cups": {"$gt": None}}}, "requires a number or a string"),
                 ({"where": {"cups": {"$in": 1}}}, r"'\$in' in .* requires a list, got int"),
                 ({"subject": ""}, "subject must not be empty"),
             ):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import operator
-import warnings
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from difflib import get_close_matches
@@ -24,38 +23,40 @@ ORDERS: dict[str, Callable[[Any, Any], bool]] = {
 }
 """The ordering operators, which compare two numbers or two strings."""
 _COMPARISONS = (*ORDERS, "$eq", "$ne", "$in", "$nin")
-# Operators from other databases, which are treated as ordinary keys here.
-_LOGICAL = ("$and", "$or", "$not")
-_FOREIGN_OPERATORS = (*_LOGICAL, "$between", "$exists", "$like", "$ilike", "$regex", "$contains")
+_LOGICAL = ("$and", "$or", "$not", "$nor")
 
 
 def check_filters(where: Mapping[str, Any]) -> None:
-    """Reject a misspelled operator, which would otherwise be compared as a literal dict."""
+    """Reject a filter that cannot be evaluated, and would otherwise find nothing."""
     for name, wanted in where.items():
-        for key in (name, *(wanted if isinstance(wanted, dict) else ())):
-            if not key.startswith("$") or key in _COMPARISONS:
-                continue
-            if meant := get_close_matches(key, _COMPARISONS, 1, 0.8):
-                raise InvalidRequest(
-                    f"where[{name!r}] has the unknown operator {key!r}; did you mean {meant[0]!r}?"
-                )
-            if key in _FOREIGN_OPERATORS:
-                warnings.warn(
-                    f"{key!r} in where is treated as a metadata key; the supported operators are "
-                    f"{', '.join(_COMPARISONS)}",
-                    stacklevel=4,
-                )
-        if isinstance(wanted, dict) and wanted and all(f"${key}" in _COMPARISONS for key in wanted):
-            warnings.warn(
-                f"where[{name!r}] is compared for equality with the literal dict {wanted!r}; "
-                f"operators start with $, such as {'$' + next(iter(wanted))!r}",
-                stacklevel=4,
+        comparisons = comparisons_in(wanted)
+        if name in _LOGICAL and isinstance(wanted, (list, dict)) and not comparisons:
+            raise InvalidRequest(
+                f"where cannot have the operator {name!r}; all of its entries must match, and "
+                "'$in' lists the alternatives for one key"
             )
-        for key, value in comparisons_in(wanted).items():
-            if key in ("$in", "$nin") and not isinstance(value, list):
+        if isinstance(wanted, dict) and not comparisons:
+            _check_literal(name, wanted)
+        for key, value in comparisons.items():
+            is_list = key in ("$in", "$nin")
+            if (is_list and not isinstance(value, list)) or (key in ORDERS and not _kind(value)):
                 raise InvalidRequest(
-                    f"{key!r} in where[{name!r}] requires a list, got {type(value).__name__}"
+                    f"{key!r} in where[{name!r}] requires "
+                    f"{'a list' if is_list else 'a number or a string'}, got {type(value).__name__}"
                 )
+
+
+def _check_literal(name: str, wanted: dict[str, Any]) -> None:
+    """Reject a dict that has other keys than the supported operators, but looks like a filter."""
+    lacks_signs = all(f"${key}" in _COMPARISONS for key in wanted)
+    if lacks_signs or any(key.startswith("$") for key in wanted):
+        for key in (it for it in wanted if it not in _COMPARISONS):
+            meant = get_close_matches(f"${key.lstrip('$')}", _COMPARISONS, 1, 0.8)
+            hint = f"did you mean {meant[0]!r}?" if meant else f"use {', '.join(_COMPARISONS)}."
+            raise InvalidRequest(
+                f"where[{name!r}] has the unknown operator {key!r}; {hint} To compare with the "
+                "dict itself, write {'$eq': {...}}"
+            )
 
 
 def comparisons_in(wanted: Any) -> dict[str, Any]:

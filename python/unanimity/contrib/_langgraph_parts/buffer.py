@@ -321,7 +321,7 @@ class WriteBuffer:
             if (item := items[id]) is None:
                 await self._editor.delete(id, tx, turn)
             else:
-                embed = self._stores.embeddings.try_prefix
+                embed = self._stores.embeddings.of_prefix
                 await self._editor.put(id, item.fact, item.embedding, tx, embed, turn=turn)
 
     # ---- removing -------------------------------------------------------------------------------

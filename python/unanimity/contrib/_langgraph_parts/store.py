@@ -216,9 +216,8 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             embedding = NO_EMBEDDING
         elif old is not None and old["text"] == text and _is_embedded(old):
             embedding = None if (known := waiting.get(id)) is None else known.embedding
-        elif (embedding := await self._stores.embeddings.try_prefix(text)) is NO_EMBEDDING:
-            _own(fact)["is_embedded"] = False
         else:
+            embedding = await self._stores.embeddings.of_prefix(text)
             await self._stores.embeddings.check_comparable(embedding)
         return PreparedItem(fact, embedding, erasure)
 

@@ -59,7 +59,6 @@ WHERE: list[tuple[dict[str, Any], str]] = [
     ({"v": {"$gt": 1}}, ""),
     ({"v": {"$gt": "1"}}, "long text"),
     ({"v": {"$lte": "1"}}, "one"),
-    ({"v": {"$gt": True}}, ""),
     ({"v": {"$eq": "a"}, "w": {"$ne": "b"}}, "text"),
     ({"v": {"$ne": 1}}, "empty false half list long named nested none one text true"),
     ({"v": {"$in": [1, "a", ["a", "b"]]}}, "float int list long text"),
@@ -69,7 +68,7 @@ WHERE: list[tuple[dict[str, Any], str]] = [
     ({"v": {"$nin": [1, "a", None, True, False]}}, "half list nested one"),
     ({"big": {"$gte": 1 << 60}}, "named"),
     ({"ü.x": {"$lte": 1}}, "named"),
-    ({"v": {"$ref": "a"}}, ""),
+    ({"v": {"$eq": {"$ref": "a"}}}, ""),
 ]
 """Values that are asked for, and the ids that are found."""
 
