@@ -6,7 +6,7 @@ The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
@@ -33,7 +33,14 @@ from .._base.contexts import asynccontextmanager, contextmanager
 from .._base.formatting import enum_value, normalized_level
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
-from .._engine import TICKET_PREFIX, Coordinator, Streams, guard_of, is_awaited_by_next_holder
+from .._engine import (
+    TICKET_PREFIX,
+    Coordinator,
+    Streams,
+    guard_of,
+    is_awaited_by_next_holder,
+    resources_of,
+)
 from .._exceptions import ConsensusError, JournalError, LockError, LockTimeout, UnanimityError
 from .._runtime.attempt import is_in_projection
 from .._runtime.cleanup import run_later
@@ -65,6 +72,7 @@ _DELIVERING = "unanimity.delivering/"
 _RELEASE_SECONDS = 2.0
 _PRUNE_MIN = 64
 _CHANGES = (CoordinationType.EVENTUAL_CONSISTENCY, "eventual_consistency")
+_Result = TypeVar("_Result")
 _Submitted = TypeVar("_Submitted")
 _Submit = Callable[[Any, CoordinationRequest, Any], _Submitted]
 
@@ -338,7 +346,11 @@ def wanting(service: ServiceCore, name: str) -> Iterator[None]:
 
 
 class Guard:
-    """What a `service.lock` block learns from earlier holders, and leaves for the next one."""
+    """What the holder of a lock learns from earlier blocks, and what a block leaves behind.
+
+    A request that has borrowed the lock of a dead process needs that lock again to finish. The next
+    holder therefore releases it while it waits for such a request.
+    """
 
     def __init__(
         self, service: ServiceCore, manager: NativeLockManager, name: str, mode: LockType
@@ -349,6 +361,7 @@ class Guard:
         self._lock_name = name
         self._mode = mode
         self._name = guard_of(name)
+        self._settled: set[str] = set()
 
     async def await_first_attempts(self, timeout: float | None) -> None:
         """Before a short wait for the lock, wait until no ended block keeps it for deliveries."""
@@ -369,20 +382,49 @@ class Guard:
                 await backoff.sleep()
                 earlier &= await notices()
 
-    async def await_earlier_blocks(self, timeout: float | None) -> None:
-        """Wait for the requests of earlier holders. Raises LockTimeout if they do not finish."""
+    async def earlier_requests(self, timeout: float | None) -> list[CoordinationRecord]:
+        """Return the requests of earlier blocks that the lock's holder must wait for."""
+        holders = {it for it in await self._holders() if not it.startswith(_DELIVERING)}
+        if not (holders := holders - self._settled):
+            return []
+        records = await self._bounded(self._open_requests(holders), holders, timeout)
+        return [it for it in records if self._must_await(it)]
+
+    async def await_requests(
+        self, records: list[CoordinationRecord], timeout: float | None
+    ) -> float | None:
+        """Wait for `earlier_requests`, and return the timeout for acquiring the lock again."""
+
+        async def each() -> None:
+            for record in records:
+                await self._await_request(record.coordination_id)
+
+        began = monotonic()
+        await self._bounded(each(), {it.coordination_id for it in records}, timeout)
+        return None if timeout is None else max(timeout - (monotonic() - began), _GUARD_SECONDS_MIN)
+
+    def _must_await(self, record: CoordinationRecord) -> bool:
+        kind, level = record.coordination_type.value, record.consistency_level
+        return is_awaited_by_next_holder(kind, level, is_in_projection())
+
+    async def _await_request(self, id: str) -> None:
+        await _until_settled(self._service, id)
+        self._settled.add(id)
+
+    async def _bounded(
+        self, wait: Coroutine[Any, Any, _Result], holders: set[str], timeout: float | None
+    ) -> _Result:
         limit = None if timeout is None else max(timeout, _GUARD_SECONDS_MIN)
-        if requests := [it for it in await self._holders() if not it.startswith(_DELIVERING)]:
-            try:
-                await with_timeout(self._await_requests(requests), limit)
-            except asyncio.TimeoutError:
-                ids = [it for it in requests if not it.startswith(TICKET_PREFIX)]
-                processes = (await details_of(self._service, ids, is_list=False)).processes
-                where = f" in process {', '.join(sorted({*processes.values()}))}"
-                raise LockTimeout(
-                    f"an earlier holder of the lock '{self._lock_name}' left {', '.join(ids)} "
-                    f"unfinished{where if processes else ''}; `unanimity stuck` shows why"
-                ) from None
+        try:
+            return await with_timeout(wait, limit)
+        except asyncio.TimeoutError:
+            ids = sorted(it for it in holders if not it.startswith(TICKET_PREFIX))
+            processes = (await details_of(self._service, ids, is_list=False)).processes
+            where = f" in process {', '.join(sorted({*processes.values()}))}"
+            raise LockTimeout(
+                f"an earlier holder of the lock '{self._lock_name}' left {', '.join(ids)} "
+                f"unfinished{where if processes else ''}; `unanimity stuck` shows why"
+            ) from None
 
     async def _holders(self) -> list[str]:
         is_exclusive = self._mode is LockType.EXCLUSIVE
@@ -392,19 +434,18 @@ class Guard:
             if is_exclusive or it.lock_type is LockType.INTENT_EXCLUSIVE
         ]
 
-    async def _await_requests(self, holders: list[str]) -> None:
-        service = self._service
+    async def _open_requests(self, holders: set[str]) -> list[CoordinationRecord]:
+        service, found = self._service, []
         tickets = [it for it in holders if it.startswith(TICKET_PREFIX)]
-        for id in set(holders).difference(tickets):
+        for id in holders.difference(tickets):
             record = await service._describe(id)
             if record is None and tickets:
                 await service._call_coordinator(Coordinator.revoke, tickets)
                 tickets = []
                 record = await service._describe(id)
             if record is not None and record.completed_at is None:
-                kind = record.coordination_type.value
-                if is_awaited_by_next_holder(kind, record.consistency_level, is_in_projection()):
-                    await _until_settled(service, id)
+                found.append(record)
+        return found
 
     async def give_notice(self) -> Callable[[], Awaitable[None]]:
         """Tell the next block that the lock is about to be free. Returns the withdrawal."""
@@ -424,3 +465,27 @@ class Guard:
                 [(self._name, mode)], requester, DELIVERY_SECONDS, lease_seconds=30
             )
         return withdraw
+
+
+class KeyGuard(Guard):
+    """The guard of a `tx.lock`, which waits only for the requests that lock its key."""
+
+    def ignore(self, id: str) -> None:
+        """Do not wait for an earlier attempt of the transaction itself."""
+        self._settled.add(id)
+
+    def _must_await(self, record: CoordinationRecord) -> bool:
+        kind, operations = record.coordination_type.value, record.operations
+        if record.consistency_level != "strong" or record.completed_at is not None:
+            return False
+        if record.coordination_type in _CHANGES and record.steps:
+            # A change holds a key only until that key is delivered or parked.
+            steps = zip(operations, record.steps, strict=False)
+            operations = [it for it, step in steps if step.state not in ("completed", "parked")]
+        names, prefixes = resources_of(kind, operations)
+        return self._lock_name in names or self._lock_name.startswith(tuple(prefixes))
+
+    async def _await_request(self, id: str) -> None:
+        backoff = Backoff(*_POLL_SECONDS)
+        while (record := await self._service._describe(id)) and self._must_await(record):
+            await backoff.sleep()

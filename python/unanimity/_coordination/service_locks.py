@@ -40,7 +40,7 @@ from .._exceptions import (
 from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
 from .._types import CoordinationRequest, LockType
-from .block_requests import Guard, wanting
+from .block_requests import Guard, KeyGuard, wanting
 from .lock_holders import (
     Hold,
     holds_in,
@@ -133,9 +133,7 @@ class ServiceLock:
         self._names = (name, mode, self._requester.next_id())
         try:
             with showing_wait(service, self._names[2]), wanting(service, name):
-                async with AsyncExitStack() as exits:
-                    held = await self._enter(exits, guard)
-                    self._exits = exits.pop_all()
+                await self._enter_after_earlier_blocks(guard)
         except LockTimeout as error:
             service._refusals.note_lock(self._names[2], error, self._timeout)
             await name_blockers(service, error)
@@ -144,13 +142,27 @@ class ServiceLock:
             for lent in self.lent:
                 lent.withdraw()
         self.note_held_by(asyncio.current_task())
-        return held
+        return self.lent[0].held
 
-    async def _enter(self, exits: AsyncExitStack, guard: Guard | None) -> ActiveLock:
-        """Acquire the locks, and wait for the requests of earlier holders."""
+    async def _enter_after_earlier_blocks(self, guard: Guard | None) -> None:
+        service, timeout = self._service, self._timeout
+        while True:
+            async with AsyncExitStack() as exits:
+                timeout = await self._enter(exits, guard, timeout)
+                if guard is None or not (earlier := await guard.earlier_requests(timeout)):
+                    if guard is not None and service._repairs is not None:
+                        await service._repairs.note_lock(service, self._names[0])
+                    self._exits = exits.pop_all()
+                    return
+            timeout = await guard.await_requests(earlier, timeout)
+
+    async def _enter(
+        self, exits: AsyncExitStack, guard: Guard | None, limit: float | None
+    ) -> float | None:
+        """Acquire the locks, and return the time that is left."""
         service, (name, mode, requester) = self._service, self._names
         built_in, id, began = service._built_in_locks(), OwnedName(requester), monotonic()
-        self.lent, timeout = [], self._timeout
+        self.lent, timeout = [], limit
         # The intent of a change on its store is compatible with a shared lock.
         is_on_store = mode is LockType.SHARED and name in service.stores
         for resource in filter(None, [name, _engine.changes_of(name) if is_on_store else None]):
@@ -165,12 +177,8 @@ class ServiceLock:
                 self.lent.append(holding.lent)
                 if guard is not None and manager is built_in and resource == name:
                     holding.lent.give_notice = guard.give_notice
-                timeout = _time_left(self._timeout, began)
-        if guard is not None:
-            await guard.await_earlier_blocks(timeout)
-            if service._repairs is not None:
-                await service._repairs.note_lock(service, name)
-        return self.lent[0].held
+                timeout = _time_left(limit, began)
+        return timeout
 
     def note_held_by(self, holder: object) -> None:
         """Note in the caller's context which task or thread holds the lock, or that none does."""
@@ -291,14 +299,37 @@ class KeyLocks:
         """Lock a key the way a transaction does, with an intent lock on its store."""
         intent = LockType.INTENT_SHARED if mode is LockType.SHARED else LockType.INTENT_EXCLUSIVE
         wishes = [(store, intent), (_engine.resource_of_key(store, key), mode)]
+        service, id = self._service, self._requester_id
+        guard = KeyGuard(service, self._manager, wishes[1][0], mode)
+        guard.ignore(id)
+        while True:
+            began = monotonic()
+            granted, in_custom = await self._acquire(wishes, timeout)
+            timeout = _time_left(timeout, began)
+            if not (earlier := await guard.earlier_requests(timeout)):
+                break
+            self._held = [it for it in self._held if it not in granted]
+            self._held_in_custom = [it for it in self._held_in_custom if it not in in_custom]
+            await run_to_completion(self._release(granted, in_custom))
+            timeout = await guard.await_requests(earlier, timeout)
+        await self._keep([])
+        hold = Hold(self, service, asyncio.current_task(), id, lendable=self._lendable)
+        note_hold(hold)
+        if self._forget_thread is None:
+            self._forget_thread = note_hold_of_thread(hold)
+
+    async def _acquire(
+        self, wishes: list[tuple[str, LockType]], timeout: float | None
+    ) -> tuple[list[ActiveLock], list[ActiveLock]]:
+        """Acquire and keep locks. Returns those of the built-in and of the custom manager."""
         service, manager, id = self._service, self._manager, self._requester_id
         name, began = owned_name(id, (await service._ready()).lock_owner()), monotonic()
-        may_extend = timeout is KEY_TIMEOUT
+        may_extend, in_custom = timeout is KEY_TIMEOUT, []
         with showing_wait(service, id), service._long_lock_waits.watching(wishes[1][0]):
             if (custom := service._manager()) is not manager:
                 for resource_id, kind in wishes:
-                    held = await _acquired(custom, (resource_id, kind, name), timeout)
-                    self._held_in_custom.append(held)
+                    in_custom.append(await _acquired(custom, (resource_id, kind, name), timeout))
+                    self._held_in_custom.append(in_custom[-1])
                     await self._keep([])
                 timeout = _time_left(timeout, began)
             granted = await (
@@ -307,10 +338,7 @@ class KeyLocks:
                 else manager.acquire_many(wishes, name, timeout)
             )
         await self._keep(granted)
-        hold = Hold(self, service, asyncio.current_task(), id, lendable=self._lendable)
-        note_hold(hold)
-        if self._forget_thread is None:
-            self._forget_thread = note_hold_of_thread(hold)
+        return granted, in_custom
 
     def _lendable(self) -> list[str]:
         return [it.resource_id for it in self._held if it.lock_type is not LockType.SHARED]

@@ -435,19 +435,23 @@ import asyncio, os, signal, sys
 sys.path.insert(0, sys.argv[1])
 from test_strong_excludes import *
 
-async def main(journal, writer, manager):
+async def main(journal, writer, manager, *blocks):
     kind, operations, name = WRITERS[writer]
     store, locks = Store(), Custom() if manager == "python" else None
     store.hooks[name] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     async with CoordinationService({"s": store}, lock_manager=locks, journal=journal) as service:
-        await submit(service, kind, *operations, id="killed")
+        async with AsyncExitStack() as stack:
+            for block in blocks:
+                await stack.enter_async_context(service.lock(block))
+            await submit(service, kind, *operations, id="killed")
 
 asyncio.run(main(*sys.argv[2:]))
 """
 
 
-async def kill_during(journal, writer, manager="default"):
+async def kill_during(journal, writer, manager="default", *blocks):
     words = [sys.executable, "-c", PROGRAM, Path(__file__).parent, journal, writer, manager]
+    words += blocks
     environment = os.environ | {"PYTHONPATH": suite.python_path()}
     ended = await asyncio.to_thread(forked.run, words, env=environment)
     assert ended.returncode == -signal.SIGKILL
@@ -482,6 +486,33 @@ async def test_the_key_of_a_dead_process_stays_locked_until_it_is_written(
             gate.set()
             assert (await adopter.wait_for("killed")).success
             await until(lambda: is_free(survivor))
+
+
+@asynccontextmanager
+async def key_lock(service):
+    async with service.transaction() as tx:
+        await tx.lock("s", "k")
+        yield
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
+@pytest.mark.parametrize("next_holder", [key_lock, lambda it: it.lock("s/k")], ids=["tx", "block"])
+@pytest.mark.parametrize("writer", ["saga, late key", "change"])
+async def test_the_next_holder_lets_the_request_of_a_dead_block_finish_first(
+    writer, next_holder, make_service, store, tmp_path
+):
+    async def read():
+        async with next_holder(survivor):
+            return "write" in store.done
+
+    # The survivor lacks the store, so it cannot finish the work.
+    async with make_service({}) as survivor:
+        assert await is_free(survivor)
+        await kill_during(tmp_path / "journal.db", writer, "default", "s/k")
+        reading = asyncio.ensure_future(read())
+        assert not await is_free(survivor)
+        async with make_service({"s": store}):
+            assert await reading
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")

@@ -132,7 +132,7 @@ def plant(bug: str) -> None:
     from unanimity._coordination import block_requests, service
 
     if bug == "does not wait":
-        block_requests.Guard.await_earlier_blocks = lambda *_: asyncio.sleep(0)
+        block_requests.Guard.earlier_requests = lambda *_: asyncio.sleep(0, [])
     elif bug == "does not ask":
         service.locks_to_confirm = list
 
