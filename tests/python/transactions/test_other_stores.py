@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from servers.journal_databases import journal_dsn
 from servers.redis_server import RedisServer
 from unanimity import (
     CoordinationRequest,
@@ -62,11 +63,17 @@ async def test_a_repeat_succeeds_only_for_the_store_that_has_its_changes(
     assert await submit(tmp_path, make(moved), operation, kind)
 
 
-async def test_a_repeat_fails_for_another_store_that_is_older(tmp_path, folders):
+@pytest.mark.parametrize("place", ["file", "postgres"])
+async def test_a_repeat_fails_for_another_store_that_is_older(tmp_path, folders, postgres, place):
+    journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)
     own, older = (SqliteStore(it / "rows.db") for it in folders)
     assert await submit(folders[1], older, CREATE)
-    assert await submit(tmp_path, own, CREATE)
-    assert (await submit(tmp_path, older, CREATE)).code == "request.store_recreated"
+    name, codes = "a-store-with-a-long-name", []
+    for store in (own, older):
+        async with CoordinationService({name: store}, journal=journal) as service:
+            request = CoordinationRequest("load", TWO_PHASE, [name], [{**CREATE, "store": name}])
+            codes.append((await service.coordinate_transaction(request)).code)
+    assert codes == [None, "request.store_recreated"]
 
 
 async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):

@@ -51,6 +51,8 @@ BEGIN
             WHERE attrelid = 'coordination_transactions'::regclass AND attname = 'bytes') THEN
         ALTER TABLE coordination_transactions ADD COLUMN bytes BYTEA;
     END IF;
+    -- The key of a note may have the name of a store.
+    ALTER TABLE journal_meta ALTER COLUMN key TYPE text;
 END $$;
 
 CREATE OR REPLACE FUNCTION unanimity_journal_write_bytes(b_id text[], b_bytes bytea[]) RETURNS void
