@@ -160,6 +160,23 @@ def test_commands_migrate_only_to_change_something(deployment):
     assert deployment.version() > version
 
 
+@pytest.mark.parametrize("kind", ["postgres"])
+def test_a_refused_restore_or_move_does_not_migrate_its_target(deployment, postgres, tmp_path):
+    [old] = deployment.start(deployment.old)
+    assert old.ask("saga first") == "True"
+    old.end()
+    version, backup, file = deployment.version(), tmp_path / "backup", tmp_path / "other.db"
+    assert deployment.command("backup", backup).returncode == 0
+    deployment.start(NEW, [{"journal": str(file)}])[0].end()
+    move = [NEW, "-m", "unanimity", "move", file, deployment.journal]
+    for refused in (
+        deployment.command("restore", backup),
+        subprocess.run(move, capture_output=True, text=True, check=False),
+    ):
+        assert refused.returncode == 1 and "already contains coordinations" in refused.stderr
+    assert deployment.version() == version
+
+
 @in_one_place
 def test_a_frozen_process_is_not_taken_for_dead(deployment):
     [old] = deployment.start(deployment.old)

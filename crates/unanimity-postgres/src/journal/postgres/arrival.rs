@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::SinkExt as _;
 use tokio::runtime::Runtime;
 
+use super::backup::{has_rows, is_used};
 use super::error::{Connection, Result, StorageError};
 use super::event_table;
 use super::options::PostgresJournalOptions;
@@ -135,6 +136,20 @@ impl PostgresArrival {
             self.reject_other_instances().await?;
             return Ok(Stage::Arriving(copied));
         }
+        // A database that is refused must not be migrated, which would lock out its services.
+        if self.at(has_rows(connection, "journal_meta").await)? {
+            let known = "SELECT value FROM journal_meta WHERE key = 'cluster'";
+            let known = self.at(connection.query(known, &[]).await)?;
+            if known.first().is_some_and(|row| row.get::<_, &str>(0) == self.cluster.as_str()) {
+                return Ok(Stage::Arrived);
+            }
+        }
+        if self.at(is_used(connection).await)? {
+            return Err(self.refused(
+                "it already contains coordinations or events, which will not be overwritten; \
+                 use a new database or schema",
+            ));
+        }
         migrate_journal(&connection.client, label).await?;
         if !create_event_tables(&connection.client, label).await?
             || !create_run_tables(&connection.client, label, true).await?
@@ -145,19 +160,6 @@ impl PostgresArrival {
             ));
         }
         migrate_bus(&connection.client, label).await?;
-        let known = "SELECT value FROM journal_meta WHERE key = 'cluster'";
-        let known = self.at(connection.query(known, &[]).await)?;
-        if known.first().is_some_and(|row| row.get::<_, &str>(0) == self.cluster.as_str()) {
-            return Ok(Stage::Arrived);
-        }
-        let used = "SELECT EXISTS (SELECT FROM coordination_transactions) \
-                    OR EXISTS (SELECT FROM coordination_events)";
-        if self.at(connection.query(used, &[]).await.and_then(|rows| first::<bool>(&rows)))? {
-            return Err(self.refused(
-                "it already contains coordinations or events, which will not be overwritten; \
-                 use a new database or schema",
-            ));
-        }
         let marked = format!(
             "BEGIN; DELETE FROM journal_meta; \
              INSERT INTO journal_meta VALUES ('{ARRIVING}', '{}'); \

@@ -82,7 +82,8 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     let schema = run_table::version(connection).await?;
     let head = format!("{MARK}{schema}\n{TOKENS}{tokens}\n");
     output.put(head.as_bytes()).map_err(failed)?;
-    let event_tables = if has_events(connection).await? { &EVENT_TABLES[..] } else { &[] };
+    let event_tables =
+        if has_rows(connection, "coordination_events").await? { &EVENT_TABLES[..] } else { &[] };
     let has_runs = run_table::are_enabled(connection).await?;
     let run_tables = if has_runs { &run_table::TABLES[..] } else { &[] };
     for table in TABLES.iter().chain(event_tables).chain(run_tables) {
@@ -104,11 +105,17 @@ pub(crate) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     Ok(summary)
 }
 
-async fn has_events(connection: &Connection) -> Result<bool> {
-    let there = "SELECT to_regclass('coordination_events') IS NOT NULL";
-    let there: bool = first(&connection.query(there, &[]).await?)?;
-    let any = "SELECT 1 FROM coordination_events LIMIT 1";
-    Ok(there && !connection.query(any, &[]).await?.is_empty())
+pub(super) async fn has_rows(connection: &Connection, table: &str) -> Result<bool> {
+    let there = "SELECT to_regclass($1::text) IS NOT NULL";
+    let there: bool = first(&connection.query(there, &[&table]).await?)?;
+    let any = format!("SELECT 1 FROM {table} LIMIT 1");
+    Ok(there && !connection.query(any.as_str(), &[]).await?.is_empty())
+}
+
+/// Whether a database has coordinations or events. It may have any version, or no tables.
+pub(super) async fn is_used(connection: &Connection) -> Result<bool> {
+    Ok(has_rows(connection, "coordination_transactions").await?
+        || has_rows(connection, "coordination_events").await?)
 }
 
 fn unavailable(error: tokio_postgres::Error) -> StorageError {
@@ -148,18 +155,14 @@ pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
     let runtime = super::new_runtime(&path)?;
     runtime.block_on(async {
         let connection = inner.connect().await.map_err(|error| error.at(inner.label()))?;
-        migrate_journal(&connection.client, inner.label()).await?;
-        let keeps_events = create_event_tables(&connection.client, inner.label()).await?;
-        create_run_tables(&connection.client, inner.label(), true).await?;
-        let known = connection.query("SELECT 1 FROM coordination_transactions LIMIT 1", &[]).await;
-        let has_events = if keeps_events { has_events(&connection).await } else { Ok(false) };
-        if !known.map_err(|error| error.at(inner.label()))?.is_empty()
-            || has_events.map_err(|error| error.at(inner.label()))?
-        {
+        if is_used(&connection).await.map_err(|error| error.at(inner.label()))? {
             let reason = "it already contains coordinations or events, which will not be \
                 overwritten; restore into a new database or schema";
             return Err(JournalError::open(inner.label(), reason));
         }
+        migrate_journal(&connection.client, inner.label()).await?;
+        let keeps_events = create_event_tables(&connection.client, inner.label()).await?;
+        create_run_tables(&connection.client, inner.label(), true).await?;
         read(&connection, file, keeps_events).await.map_err(|error| error.at(inner.label()))
     })
 }
