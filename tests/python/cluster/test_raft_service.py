@@ -79,7 +79,7 @@ async def test_a_journal_that_an_override_moves_out_of_the_cluster_is_reported(
 
 
 def test_the_engine_bypasses_the_python_wrapper_but_not_a_subclass(
-    make_service: Make, ledgers: Ledgers, tmp_path: Any
+    make_service: Make, ledgers: Ledgers, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proposed: list[str] = []
 
@@ -92,13 +92,14 @@ def test_the_engine_bypasses_the_python_wrapper_but_not_a_subclass(
 
     async def scenario() -> None:
         async with _node() as raft, _node(Counting) as counting:
-            # Patch only the instance. The engine would call this if it went through Python.
-            async def never(coordination_id: str, decision: str, evidence: Any) -> bool:
+            # The engine would call this if it went through Python.
+            async def never(*arguments: Any) -> bool:
                 raise AssertionError("the engine went through Python")
 
-            raft.propose_coordination_decision = never  # type: ignore[method-assign]
             async with make_service(ledgers, consensus_service=raft) as service:
+                monkeypatch.setattr(RaftConsensusService, "propose_coordination_decision", never)
                 assert (await service.coordinate_transaction(request("t1"))).success
+            monkeypatch.undo()
             assert proposed == []
             more = {"journal": tmp_path / "other.db", "consensus_service": counting}
             async with make_service(ledgers, **more) as service:

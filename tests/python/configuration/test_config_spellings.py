@@ -161,7 +161,9 @@ def from_config(key, path):
 
 ARGUMENTS = {
     "journal=": lambda it: CoordinationService({}, journal=it)._journal,
-    "data_dir=": lambda it: RaftConsensusService("a", ["a=127.0.0.1:1"], data_dir=it).data_dir,
+    "data_dir=": lambda it: (
+        RaftConsensusService("a", [f"a={closed_address()}"], data_dir=it).data_dir
+    ),
     "FileStore": lambda it: FileStore(it)._path,
     "SqliteStore": lambda it: SqliteStore(it)._path,
 }

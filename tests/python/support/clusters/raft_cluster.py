@@ -264,7 +264,8 @@ class RaftCluster:
         self.more: dict[str, Any] = {
             "election_timeout_ms": 500,
             "heartbeat_interval_ms": 100,
-            "secret": None if tls_of else SECRET,
+            # The proxy must be able to read who is calling.
+            "secret": None if tls_of or fronts else SECRET,
             **more,
         }
         self._tls_of = tls_of

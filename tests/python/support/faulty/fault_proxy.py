@@ -1,7 +1,7 @@
 """A TCP proxy in front of a cluster's nodes that delays, holds or cuts the traffic between two.
 
-It does not model packets, and does not work with TLS: it identifies the caller from the greeting,
-which is plain text with or without a secret. A node listens on its own port and advertises the
+It does not model packets, and identifies the caller from the greeting, so it works only with nodes
+that have neither a secret nor certificates. A node listens on its own port and advertises the
 proxy's. Invariants: rules apply to a sender and a receiver, whichever opened the connection, and
 also to data in flight; `close()` leaves nothing behind.
 """

@@ -6,8 +6,7 @@
 //! is for callers that are not nodes. At this layer, requests and responses are opaque bytes, and
 //! nothing is retried.
 //!
-//! With a shared secret, each frame carries an authentication tag, so an attacker without the
-//! secret cannot join or tamper with the traffic, but can still read it. TLS also encrypts it. With
+//! With a shared secret or with certificates, connections are authenticated and encrypted. With
 //! neither, anyone who can reach the port can act as a node. That is allowed only on loopback
 //! addresses, and on networks that the options mark as trusted.
 //!
