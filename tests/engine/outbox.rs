@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use unanimity::base::reply::Reply;
 use unanimity::model::request::CoordinationRequest;
+use unanimity::model::time::Timestamp;
 #[cfg(feature = "mysql")]
 use unanimity::participants::MySqlStore;
 use unanimity::participants::outbox::{Acceptance, Outbox, OutboxSink};
@@ -42,7 +43,7 @@ struct Sink {
 }
 
 impl OutboxSink for Sink {
-    fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>) {
+    fn accept(&self, request: CoordinationRequest, _: Timestamp, reply: Reply<Acceptance>) {
         let id = request.id.as_str().to_owned();
         let count = {
             let mut counts = self.counts.lock().unwrap();

@@ -114,7 +114,9 @@ mod _engine {
     #[pymodule_export]
     use crate::threading::step_threads::StepThreads;
     #[pymodule_export]
-    use crate::values::operations::{field_treatments, key_text, resource_of_key, resources_of};
+    use crate::values::operations::{
+        field_treatments, ignored_field, key_text, resource_of_key, resources_of,
+    };
     #[pymodule_export]
     use crate::values::plan::run_plan;
     #[pymodule_export]

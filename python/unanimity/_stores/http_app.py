@@ -19,10 +19,12 @@ from typing import Any
 
 from .._base.barriers import ENTERED
 from .._base.error_groups import members_of
+from .._engine import ignored_field
 from .._exceptions import ConfigError
 from .._runtime import bridge
-from . import OperationResult, is_async, own_method
+from . import OperationResult, PrepareResult, is_async, own_method
 from .errors import is_permanent
+from .fields import fields_of
 from .http_protocol import (
     BODY_BYTES_MAX,
     METHODS,
@@ -185,6 +187,8 @@ class StoreApp:
         if method in ("execute", "compensate"):
             ENTERED.set((arguments[0], []))
         try:
+            if (refusal := self._refusal(method, arguments)) is not None:
+                return 200, answer_body(method, refusal)
             answer = answer_body(method, await _call_method(function, *arguments))
             to_wire(answer)
         except Exception as error:
@@ -196,6 +200,20 @@ class StoreApp:
                 return 200, answer_body(method, failed)
             return 500, {"error": text}
         return 200, answer
+
+    def _refusal(
+        self, method: str, arguments: tuple[Any, ...]
+    ) -> OperationResult | PrepareResult | None:
+        """Reject a field that the store would ignore. The caller does not know its fields."""
+        if method not in ("prepare", "execute") or not (fields := fields_of(self.store)).by_type:
+            return None
+        name, is_step = str(getattr(self.store, "store_name", "")), method == "execute"
+        for operation in [arguments[0].operation] if is_step else arguments[0].operations:
+            if problem := ignored_field(operation, is_step, {str(operation.get("store")): fields}):
+                if is_step:
+                    return OperationResult(name, "FAILED", None, problem, retryable=False)
+                return PrepareResult(name, "ABORT", error_message=problem)
+        return None
 
 
 async def _body_of(receive: Receive) -> dict[str, Any]:

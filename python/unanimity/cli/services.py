@@ -49,8 +49,6 @@ __all__ = [
     "services_of",
 ]
 
-"""For a service that does not know the application's retention."""
-
 
 def is_in_cluster(journal: str) -> bool:
     """Whether the journal is in a cluster: it is configured so, or the path is a node's folder."""

@@ -1,7 +1,7 @@
 //! Checks the fields of a new request before it gets a state machine.
 //!
 //! Invariant: a request that the journal already has gets its recorded result, even if it fails
-//! these checks. What an outbox or a bus already has is not checked again.
+//! these checks. Outbox rows, sagas and runs that are older than the checks are exempt.
 
 use std::sync::Arc;
 
@@ -27,13 +27,18 @@ use crate::engine::locks::locking::LOOKUP_MAX;
 use crate::engine::recovery::followers::Follower;
 
 impl Core {
+    /// Whether work that began at this time is subject to the checks.
+    pub(crate) fn checks_fields_at(&self, began_at: Timestamp) -> bool {
+        self.ports.options.checks_fields_since.is_some_and(|since| began_at >= since)
+    }
+
     /// See [`check_new`].
-    pub(super) fn check_new(&self, request: &CoordinationRequest) -> Result<bool, Invalid> {
+    pub(crate) fn check_new(&self, request: &CoordinationRequest) -> Result<bool, Invalid> {
         let options = &self.ports.options;
         // A run that is older than these checks may have recorded its operations long ago.
         let started = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int).map(Timestamp);
         if request.metadata.get(RUN_KEY).is_some()
-            && options.checks_fields_since.is_none_or(|since| started < Some(since))
+            && !started.is_some_and(|at| self.checks_fields_at(at))
         {
             return Ok(false);
         }
@@ -55,10 +60,20 @@ impl Core {
         let request = Arc::new(request);
         let waiter = self.reporting(&request, waiter);
         let Err(invalid) = checked else { return Some((request, waiter)) };
+        self.reject_fields(request, waiter, &invalid);
+        None
+    }
+
+    /// Responds to a request that has failed a check.
+    pub(crate) fn reject_fields(
+        &self,
+        request: Arc<CoordinationRequest>,
+        waiter: Waiter,
+        invalid: &Invalid,
+    ) {
         let count = request.operations.len();
         let outcome = Outcome::refused("request.invalid", invalid.to_string(), count);
         self.respond_unless_known(request, waiter, outcome);
-        None
     }
 
     fn respond_unless_known(

@@ -21,6 +21,7 @@ use crate::model::step::Work;
 use crate::model::trace::{event_trace, trace_entries};
 use crate::model::value::{Entry, Value};
 use crate::protocol::choreography::Route;
+use crate::protocol::fields::check_for_store;
 
 use super::slip::{Failure, NO_REASON, Next, RoutingSlip};
 use crate::engine::Found;
@@ -94,6 +95,17 @@ impl Core {
     }
 
     fn submit_hop(&self, hop: Hop, request: Arc<CoordinationRequest>) {
+        // The service that has accepted the saga may lack this store.
+        let (slip, stores) = (&hop.slip, &self.ports.options.store_fields);
+        if slip.work == Work::Execute
+            && slip.began_at.is_some_and(|at| self.checks_fields_at(at))
+            && let Err(invalid) =
+                check_for_store(slip.request.kind, &slip.request.operations[hop.operation], stores)
+        {
+            let id = request.id.clone();
+            let waiter = self.reply(move |core, result| core.hop_answered(hop, id, result));
+            return self.reject_fields(request, waiter, &invalid);
+        }
         self.post_work(move |state, core| {
             let RoutingSlip { request: saga, began_at, .. } = &hop.slip;
             if core.has_all_hops() && state.is_other_saga(&saga.id, *began_at) {

@@ -10,8 +10,11 @@ use std::sync::{Arc, Weak};
 use crate::base::reply::Reply;
 use crate::base::waits::Waits;
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::notes::REFERENCES_KEY;
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::participants::Participant;
 use crate::participants::outbox::{Acceptance, OutboxSink};
 
@@ -54,7 +57,12 @@ impl OutboxSink for Sink {
         self.0.upgrade().map(|core| Arc::clone(&core.waits)).unwrap_or_default()
     }
 
-    fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>) {
+    fn accept(
+        &self,
+        mut request: CoordinationRequest,
+        written_at: Timestamp,
+        reply: Reply<Acceptance>,
+    ) {
         let Some(core) = self.0.upgrade() else { return reply.send(service_gone()) };
         for (store, path) in &core.ports.options.closed_stores {
             if request.stores.iter().any(|it| it.as_str() == store) && path.exists() {
@@ -63,9 +71,18 @@ impl OutboxSink for Sink {
                 return reply.send(Acceptance::Later(reason));
             }
         }
+        // The writer may lack the request's stores, or may have used plain SQL.
+        let checked =
+            if core.checks_fields_at(written_at) { core.check_new(&request) } else { Ok(false) };
+        if checked == Ok(true) {
+            request.set_note(REFERENCES_KEY, Some(Value::Bool(true)));
+        }
         let request = Arc::new(request);
         let waiter = acceptance_waiter(Arc::downgrade(&core), Arc::clone(&request), reply);
-        core.submit(request, (None, None), waiter, false);
+        match checked {
+            Ok(_) => core.submit(request, (None, None), waiter, false),
+            Err(invalid) => core.reject_fields(request, waiter, &invalid),
+        }
     }
 }
 

@@ -285,6 +285,20 @@ def test_steps_whose_ids_read_the_same_when_joined_are_both_done() -> None:
     asyncio.run(work())
 
 
+async def test_the_application_rejects_a_field_that_its_store_would_ignore() -> None:
+    seats = MemoryStore("there")
+    app = store_app(seats, insecure=True)
+    put = {"store": "seats", "type": "put", "key": "k", "value": "bob", "exists": False}
+    prepare = {"transaction_id": "t", "operations": [put], "timeout_seconds": 5}
+    for path, body in (
+        ("/prepare", {**prepare, "fencing_tokens": {}}),
+        ("/execute", vars(OperationRequest("saga", "book", put, 1, {}, 5))),
+    ):
+        status, answer = await post(app, path, body)
+        assert status == 200 and "'exists'" in answer["error_message"]
+    assert await seats.get("k") is None and not await seats.list_prepared_transactions()
+
+
 def test_a_native_store_behind_the_application_does_and_undoes_steps(tmp_path: Path) -> None:
     async def work() -> None:
         rows = SqliteStore(tmp_path / "rows.db", "there")

@@ -216,6 +216,16 @@ async def test_a_field_that_a_store_does_not_read_is_rejected(make_service, tmp_
         assert extended.success is (name == "subclass")
 
 
+async def test_a_hop_rejects_a_field_that_the_service_of_its_caller_cannot_know(make_service):
+    seats, put = MemoryStore(), {"store": "m", "type": "put", "key": "k", "compensation": None}
+    async with make_service({"m": seats}), make_service({}) as front:
+        assert await front.coordinate_transaction(request_of(CHOREOGRAPHY, {**put, "value": "ann"}))
+        booking = request_of(CHOREOGRAPHY, {**put, "value": "bob", "exists": False})
+        result = await front.coordinate_transaction(booking)
+        assert not result.success and "'exists'" in result.error_message
+        assert await seats.get("k") == "ann"
+
+
 async def test_a_step_function_takes_only_its_parameters_and_metadata(make_service):
     shop = Participant("shop")
 
@@ -252,7 +262,9 @@ async def test_only_a_run_that_is_older_than_the_checks_may_drop_a_field(tmp_pat
             await new.result()
 
 
-async def test_an_outbox_rejects_a_field_when_it_is_written_and_never_later(make_service, tmp_path):
+async def test_only_an_outbox_row_that_is_older_than_the_checks_may_drop_a_field(
+    make_service, tmp_path
+):
     def write(id):
         put = {"store": "m", "type": "put", "key": "k", "value": 1, "note": "free"}
         return rows.outbox(connection, CoordinationRequest(id, TWO_PHASE, ["m"], [put]))
@@ -260,6 +272,8 @@ async def test_an_outbox_rejects_a_field_when_it_is_written_and_never_later(make
     rows = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
     async with make_service({"rows": rows}):
         pass
+    with closing(sqlite3.connect(tmp_path / "journal.db", isolation_level=None)) as tables:
+        tables.execute("DELETE FROM journal_meta WHERE key LIKE 'known %'")
     with closing(sqlite3.connect(tmp_path / "rows.db", check_same_thread=False)) as connection:
         connection.execute("BEGIN IMMEDIATE")
         await write("old")

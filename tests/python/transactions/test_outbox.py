@@ -282,6 +282,21 @@ def write(name: str, store: str, type: str) -> str:
     )
 
 
+def test_a_row_from_plain_sql_is_rejected_for_a_field_that_its_store_would_ignore(
+    make_service: Make, database: OutboxDatabase
+) -> None:
+    async def scenario() -> None:
+        seats = MemoryStore()
+        async with make_service({"rows": database.store(), "seats": seats}):
+            database.wait_for_outbox()
+            row = write("booking", "seats", "put")
+            database.run(row.replace('"put"', '"put", "key": "k", "value": 1, "exists": false'))
+            await until(lambda: "'exists'" in refusal_of(database, "booking"))
+            assert await seats.get("k") is None
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.sampled(every=3)
 def test_failing_and_slow_rows_block_no_others(
     make_service: Make, database: OutboxDatabase

@@ -13,7 +13,7 @@ use unanimity::model::request::CoordinationType;
 use unanimity::model::value::Value;
 use unanimity::participants::has_reference;
 use unanimity::protocol::fields::stores::{FieldsByStore, StoreFields};
-use unanimity::protocol::fields::{Field, Treatment, treatment};
+use unanimity::protocol::fields::{Field, Treatment, check_for_store, treatment};
 use unanimity::protocol::lock_plan::{for_each_lock, key_fields};
 
 use super::convert::{BadValue, to_value, value_or};
@@ -87,6 +87,23 @@ pub(crate) fn field_treatments() -> Vec<(&'static str, &'static str, &'static st
         (field.as_str(), kind.as_str(), word)
     };
     Field::ALL.into_iter().flat_map(|it| CoordinationType::ALL.map(|kind| row(it, kind))).collect()
+}
+
+/// Describes the field of an operation that its store would ignore, if there is one.
+#[pyfunction]
+pub(crate) fn ignored_field(
+    operation: &Bound<'_, PyAny>,
+    is_step: bool,
+    store_fields: &Bound<'_, PyAny>,
+) -> PyResult<Option<String>> {
+    // A store is not told the type of its step. This one reserves the most fields.
+    let kind =
+        if is_step { CoordinationType::SagaChoreography } else { CoordinationType::TwoPhaseCommit };
+    let body = value_or(operation, "the operation", |it| errors::invalid(operation.py(), it))?;
+    let (id, stores) =
+        (CoordinationId::new("any").expect("the id is valid"), fields_by_store(store_fields)?);
+    let operation = Operation::from_value(&id, 0, body).ok();
+    Ok(operation.and_then(|it| check_for_store(kind, &it, &stores).err()).map(|it| it.to_string()))
 }
 
 /// Reads a dict of `_stores.operations.StoreFields`, by the names of their stores.

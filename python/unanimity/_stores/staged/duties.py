@@ -53,8 +53,8 @@ from .sqlite_area import FileStaging
 
 _Answer = TypeVar("_Answer")
 _LOG = logger("unanimity.stores")
-# The states in which an abort removes whatever the prepare has written to the store.
 _PLACE_SECONDS = 10
+# The states in which an abort removes whatever the prepare has written to the store.
 _NOT_APPLIED = (None, "prepared", "held")
 
 

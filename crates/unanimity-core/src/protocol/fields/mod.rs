@@ -130,14 +130,21 @@ pub fn check_new(
         } else if request.kind.is_saga() {
             check_compensation(request, operation, &is_store)?;
         }
-        if let Some(fields) = stores.get(&operation.store) {
-            fields.check(request.kind, operation)?;
-        }
+        check_for_store(request.kind, operation, stores)?;
     }
     if request.kind == CoordinationType::SagaChoreography {
         Route::check(request, |_| true)?.check_steps(&request.operations)?;
     }
     references::check(request, stores)
+}
+
+/// Rejects a field that an operation's store would ignore. Only a process that has the store knows.
+pub fn check_for_store(
+    kind: CoordinationType,
+    operation: &Operation,
+    stores: &FieldsByStore,
+) -> Result<(), Invalid> {
+    stores.get(&operation.store).map_or(Ok(()), |fields| fields.check(kind, operation))
 }
 
 /// Describes a field that cannot take effect.

@@ -30,6 +30,7 @@ use crate::db::identity::beside;
 use crate::db::instance::{Instances, Liveness};
 use crate::db::sqlite as database;
 use crate::model::ids::InstanceId;
+use crate::model::time::Timestamp;
 use crate::participants::outbox::table::{
     BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
@@ -109,7 +110,8 @@ const UNCLAIMED: &str = "
 const COLUMNS: &str = "
     SELECT position, id, coordination_type, participating_stores, operations,
         CAST(timeout_seconds AS REAL), consistency_level, metadata,
-        refused IS NULL AND written_at < strftime('%Y-%m-%d %H:%M:%f', 'now', '-5 seconds')";
+        refused IS NULL AND written_at < strftime('%Y-%m-%d %H:%M:%f', 'now', '-5 seconds'),
+        CAST(ifnull((julianday(written_at) - 2440587.5) * 86400e6, 0) AS INTEGER)";
 
 impl SqliteStore {
     /// Enables the outbox, which is served on a runtime while the store is attached to a service.
@@ -415,5 +417,6 @@ fn read(row: &Row<'_>) -> rusqlite::Result<OutboxRow> {
         consistency: text(6)?,
         metadata: json(7)?,
         is_overdue: row.get(8)?,
+        written_at: Timestamp(row.get(9)?),
     })
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use mysql_async::Row;
 use tokio::sync::Notify;
 
+use crate::model::time::Timestamp;
 use crate::participants::outbox::table::{
     BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
@@ -151,7 +152,8 @@ impl OutboxSession for MySqlSession {
         let earlier = skipped_condition(wanted, locked[locked.len() - 1]);
         let text = format!(
             "SELECT position, id, coordination_type, participating_stores, operations, \
-             timeout_seconds, consistency_level, metadata, {OVERDUE} FROM unanimity_outbox \
+             timeout_seconds, consistency_level, metadata, {OVERDUE}, \
+             CAST(UNIX_TIMESTAMP(written_at) * 1000000 AS SIGNED) FROM unanimity_outbox \
              WHERE position IN ({own}) AND {condition} OR position NOT IN ({own}) AND {earlier} \
              ORDER BY position"
         );
@@ -266,5 +268,6 @@ fn read(row: &Row) -> OutboxRow {
         consistency: text(6),
         metadata: text(7),
         is_overdue: text(8) == "1",
+        written_at: Timestamp(text(9).parse().unwrap_or_default()),
     }
 }

@@ -37,6 +37,7 @@ use crate::base::reply::{LOST, Lost, Reply};
 use crate::base::waits::Waits;
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
 
 /// Receives the requests from an outbox. It must not block.
 pub trait OutboxSink: Send + Sync {
@@ -50,8 +51,8 @@ pub trait OutboxSink: Send + Sync {
         Arc::default()
     }
 
-    /// Accepts or rejects a request.
-    fn accept(&self, request: CoordinationRequest, reply: Reply<Acceptance>);
+    /// Accepts or rejects a request that was written at this time.
+    fn accept(&self, request: CoordinationRequest, written_at: Timestamp, reply: Reply<Acceptance>);
 }
 
 /// A sink's response.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 /// The number of rows that a session claims at a time.
@@ -120,6 +121,7 @@ pub struct OutboxRow {
     pub metadata: String,
     /// Whether the row has been waiting for several seconds without a recorded reason.
     pub is_overdue: bool,
+    pub written_at: Timestamp,
 }
 
 impl OutboxRow {

@@ -27,6 +27,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::base::waits::RETRIED;
 use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::key_order::OrderingKey;
 use crate::protocol::retry::{Backoff, Delays};
@@ -354,7 +355,7 @@ impl<S: OutboxSession> Scanner<'_, S> {
             let request = row.request();
             let keys = request.as_ref().map(keys_of).unwrap_or_default();
             if batch.may_submit(&keys).await {
-                batch.add(row.position, keys, self.submit(request));
+                batch.add(row.position, keys, self.submit(request, row.written_at));
             } else {
                 // Nothing announces that another service has settled the earlier row.
                 self.scan.has_postponed = true;
@@ -442,6 +443,7 @@ impl<S: OutboxSession> Scanner<'_, S> {
     fn submit(
         &self,
         request: Result<CoordinationRequest, String>,
+        written_at: Timestamp,
     ) -> oneshot::Receiver<Acceptance> {
         let (sender, answer) = oneshot::channel();
         let answered = Arc::clone(&self.answered);
@@ -451,7 +453,7 @@ impl<S: OutboxSession> Scanner<'_, S> {
             answered.notify_one();
         });
         match request {
-            Ok(request) => self.worker.sink.accept(request, reply),
+            Ok(request) => self.worker.sink.accept(request, written_at, reply),
             Err(reason) => reply.send(Acceptance::Refused(reason)),
         }
         answer

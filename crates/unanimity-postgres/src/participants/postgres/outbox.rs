@@ -19,6 +19,7 @@ use crate::db::postgres::{
     self, ConnectionOptions, DEFAULT_PATH, Scope, ServerError, Session, SynchronousCommit,
     check_own_session, describe, one_sync, rows_of, schema_of_sql,
 };
+use crate::model::time::Timestamp;
 use crate::participants::outbox::table::{
     BATCH_SIZE, ClaimedRows, OutboxRow, OutboxSession, RowFilter, SELECT_WAITING, Settlement,
 };
@@ -70,12 +71,13 @@ const LOCK_BATCH: &str = "WITH taken AS (SELECT * FROM unanimity_outbox WHERE {o
 const OPEN: &str = "(refused IS NULL OR refused LIKE 'waits: %' OR refused LIKE 'not begun%') \
      AND position <> ALL ($3)";
 const COLUMNS: &str = "position, id, coordination_type, participating_stores::text, \
-     operations::text, timeout_seconds, consistency_level, metadata::text";
+     operations::text, timeout_seconds, consistency_level, metadata::text, \
+     (extract(epoch FROM written_at) * 1000000)::bigint";
 
 /// Locks the rows that need a store which the sink does not have, and that no other service has
 /// taken.
 const LOCK_UNCLAIMED: &str = "SELECT position, id, coordination_type, participating_stores::text, \
-     operations::text, timeout_seconds, consistency_level, metadata::text, true, true \
+     operations::text, timeout_seconds, consistency_level, metadata::text, 0::bigint, true, true \
      FROM unanimity_outbox WHERE refused IS NULL AND written_at < now() - interval '5 seconds' \
      AND NOT participating_stores <@ $2::text::jsonb \
      ORDER BY position LIMIT $1 FOR UPDATE SKIP LOCKED";
@@ -203,7 +205,7 @@ impl OutboxSession for PostgresSession {
             }
         };
         let rows = rows.map_err(|error| describe(&error))?;
-        let is_own = |row: &Row| row.get::<_, Option<bool>>(9);
+        let is_own = |row: &Row| row.get::<_, Option<bool>>(10);
         let is_full = rows.iter().filter_map(is_own).count() == usize::from(BATCH_SIZE);
         let next = rows.last().filter(|_| is_full).map(|row| row.get(0));
         let skipped = rows.iter().filter(|row| is_own(row) != Some(true)).map(read).collect();
@@ -281,7 +283,8 @@ fn read(row: &Row) -> OutboxRow {
         timeout_seconds: row.get(5),
         consistency: row.get(6),
         metadata: row.get(7),
-        is_overdue: row.get(8),
+        written_at: Timestamp(row.get(8)),
+        is_overdue: row.get(9),
     }
 }
 

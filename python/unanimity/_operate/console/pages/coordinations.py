@@ -329,9 +329,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     # Insert it before the timeline, which is long.
     parts.insert(-1, _input(shown))
     if record.metadata:
-        parts.append(
-            section("Metadata", facts((k, as_json(v)) for k, v in shown.metadata.items()))
-        )
+        parts.append(section("Metadata", facts((k, as_json(v)) for k, v in shown.metadata.items())))
     return page(frame, "/coordinations", record.coordination_id, parts, is_live=is_open)
 
 
