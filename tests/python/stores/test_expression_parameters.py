@@ -9,10 +9,11 @@ import operator
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 
+import psycopg
 import pytest
 
 from servers.sql_databases import KINDS, ROUTES, Database
-from unanimity import TransactionAborted
+from unanimity import StoreError, TransactionAborted
 
 NOON = datetime(2030, 1, 2, 12)
 EAST = timezone(timedelta(hours=5))
@@ -146,6 +147,37 @@ def test_postgres_still_converts_values_for_text(
             assert database.sql("SELECT * FROM t") == [{"name": "7", "n": 1}]
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("route", ROUTES)
+async def test_postgres_orders_a_number_as_psycopg_does_and_never_as_text(route, request):
+    database = Database("postgres", request)
+    database.sql(
+        "CREATE TABLE t AS SELECT 9 AS n, 9::real AS r, '9'::varchar AS label, "
+        """'{"n": 9}'::jsonb AS doc, false AS found"""
+    )
+    shapes = ["{} > ?", "? <= {}", "{} > (?)", "{} BETWEEN ? AND ?", "greatest({}, ?) = ?"]
+    subjects = ["n", "r", "label", "doc->>'n'", "(doc->>'n')::int"]
+    cases = itertools.product(shapes, subjects, [30, 2**40, 30.5, Decimal(30)])
+    async with database.served() as served:
+        for shape, subject, value in cases:
+            condition, values = shape.format(subject), [value] * shape.count("?")
+            query, change = (
+                f"SELECT {condition} AS found FROM t",
+                f"UPDATE t SET found = ({condition})",
+            )
+            try:
+                expected = database.sql(query, values)
+            except psycopg.Error:
+                with pytest.raises(TransactionAborted, match=r"text|character varying"):
+                    await served.execute(route, change, values)
+                with pytest.raises(StoreError, match=r"text|character varying"):
+                    await served.fetch(query, values)
+            else:
+                if value != 2**40:
+                    await served.execute(route, change, values)
+                    assert database.sql("SELECT found FROM t") == expected, (condition, value)
+                    assert await served.fetch(query, values) == expected, (condition, value)
 
 
 def test_sqlite_keeps_the_digits_of_a_decimal_in_text(request: pytest.FixtureRequest) -> None:

@@ -38,6 +38,8 @@ pub struct Placeholder {
     pub usage: Usage,
     /// Whether it is the entire list of `IN`.
     pub is_only_item: bool,
+    /// Whether its order matters, as in `a < $1`, `a BETWEEN $1 AND $2` or `GREATEST(a, $1)`.
+    pub is_ordered: bool,
 }
 
 /// Whether a token can be the name of a column.
@@ -53,6 +55,8 @@ const ARITHMETIC: &[&str] = &["+", "-", "*", "/", "%"];
 struct Frame {
     /// The usage of a placeholder that is an entire item of this list.
     items: Usage,
+    /// Whether the order of its items matters.
+    is_ordered: bool,
     clause: Clause,
 }
 
@@ -73,7 +77,7 @@ enum Clause {
 /// Returns the placeholders of a statement, in order.
 pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
     let tokens: Vec<Token<'_>> = tokens(statement, syntax).collect();
-    let mut frame = Frame { items: Usage::Other, clause: Clause::Other };
+    let mut frame = Frame { items: Usage::Other, is_ordered: false, clause: Clause::Other };
     let (mut outer, mut found, mut numbering) = (Vec::new(), Vec::new(), Numbering::default());
     for (position, token) in tokens.iter().enumerate() {
         let near = |offset: isize| {
@@ -87,10 +91,13 @@ pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
                 span: token.start..token.start + token.text.len(),
                 usage: usage(&near, &frame),
                 is_only_item: near(-2).is(&["in"]) && near(-1).is(&["("]) && near(1).is(&[")"]),
+                is_ordered: is_ordered(&near, &frame),
             }),
             _ if frame.clause == Clause::Case && token.text == "," => frame.clause = Clause::Set,
             _ if token.is(&["(", "["]) => {
-                let inner = Frame { items: items(&near, frame.clause), clause: Clause::Other };
+                let is_ordered = follows_ordering(&near) || near(-1).is(&["greatest", "least"]);
+                let inner =
+                    Frame { items: items(&near, frame.clause), is_ordered, clause: Clause::Other };
                 outer.push(std::mem::replace(&mut frame, inner));
             }
             _ if token.is(&[")", "]"]) => frame = outer.pop().unwrap_or(frame),
@@ -110,6 +117,20 @@ fn clause_after(word: &Token<'_>, clause: Clause) -> Clause {
         _ if word.is(&["from", "where", "on", "returning", "union"]) => Clause::Other,
         _ => clause,
     }
+}
+
+fn follows_ordering<'a>(near: &impl Fn(isize) -> Token<'a>) -> bool {
+    near(-1).is(ORDERINGS) || near(-1).is(&["between"])
+}
+
+/// Whether the current token is an entire operand of an ordering.
+fn is_ordered<'a>(near: &impl Fn(isize) -> Token<'a>, frame: &Frame) -> bool {
+    let (before, after) = (near(-1), near(1));
+    let is_upper_bound = before.is(&["and"]) && near(-3).is(&["between"]);
+    let is_lower_operand = after.is(ORDERINGS) || after.is(&["between"]);
+    (follows_ordering(near) || is_upper_bound) && after.kind != Kind::Operator
+        || is_lower_operand && (before.kind != Kind::Operator)
+        || frame.is_ordered && before.is(&["(", ","]) && after.is(&[",", ")"])
 }
 
 /// Returns the usage of the items of the list that the current token opens.

@@ -4,7 +4,8 @@
 //! would be '9'. Otherwise it infers the type of another operand, so `count / $1` would be an
 //! integer division even for 2.0, and `day < $1` would ignore the time of a datetime. In such cases
 //! the value's own type is declared, as psycopg does. If the server rejects a declaration, as in
-//! `lower($1)` with an int, the inferred type stays. Invariants: a value that is written to a
+//! `lower($1)` with an int, the inferred type stays, unless a number would be ordered as text.
+//! Invariants: a value that is written to a
 //! column or cast is never declared, so the server still rejects 2.5 for an integer column; the
 //! types for one row of values do not depend on the other rows.
 
@@ -31,6 +32,8 @@ enum Need {
     Any,
     Inferred,
     Own(Type),
+    /// A number that would otherwise be ordered as text. The server's rejection is final.
+    Number(Type),
 }
 
 /// The descriptions that have been fetched so far. It must not outlive the inferred descriptions.
@@ -113,20 +116,19 @@ pub(super) fn may_be_needed(text: &str, values: &[Value]) -> bool {
 }
 
 /// The types to declare for a statement that is not described. Without one, `document - $1` would
-/// remove a key from a `jsonb` value for an int, instead of an element. Describing the statement
-/// would cost every `count - $1` a round trip, so that happens only if the server rejects the type.
+/// remove a key from a `jsonb` value for an int, instead of an element, and `label > $1` would
+/// order it as text. Describing the statement would cost every `count - $1` a round trip, so that
+/// happens only if the server rejects the type.
 pub(super) fn guess(text: &str, values: &[Value]) -> Vec<Type> {
-    let is_int = |value: &Value| own_type(value) == Some(Type::INT4);
     let mut types = Vec::new();
-    if text.contains('-') && values.iter().any(is_int) {
-        for Placeholder { index, span, usage, .. } in uses_in_expressions(text) {
-            let is_subtracted = text[..span.start].trim_end().ends_with('-');
-            if usage == Usage::ColumnOperand
-                && is_subtracted
-                && values.get(index).is_some_and(is_int)
-            {
+    if values.iter().any(|it| own_type(it).is_some_and(|own| is_number(&own))) {
+        for Placeholder { index, span, usage, is_ordered, .. } in uses_in_expressions(text) {
+            let Some(own) = values.get(index).and_then(own_type) else { continue };
+            let is_subtracted =
+                usage == Usage::ColumnOperand && text[..span.start].trim_end().ends_with('-');
+            if is_subtracted && own == Type::INT4 || is_ordered && is_number(&own) {
                 types.resize(values.len(), UNSPECIFIED.clone());
-                types[index] = Type::INT4;
+                types[index] = own;
             }
         }
     }
@@ -150,13 +152,16 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
     };
     let need = |value| if is_any(value) { Need::Any } else { Need::Inferred };
     let mut needs: Vec<_> = row.iter().take(inferred.parameters.len()).map(need).collect();
-    for Placeholder { index, usage, .. } in uses {
-        if let Some(need) = needs.get_mut(*index)
+    for Placeholder { index, usage, is_ordered, .. } in uses {
+        if let Some(need) = needs.get_mut(*index).filter(|it| !matches!(it, Need::Number(_)))
             && let Some(own) = own_type(&row[*index])
-            && let inferred = base(&inferred.parameters[*index])
-            && (is_needed(&own, inferred, *usage) || is_mixed(&own, inferred, *usage))
         {
-            *need = Need::Own(own);
+            let inferred = base(&inferred.parameters[*index]);
+            if *is_ordered && is_number(&own) && is_text(inferred) {
+                *need = Need::Number(own);
+            } else if is_needed(&own, inferred, *usage) || is_mixed(&own, inferred, *usage) {
+                *need = Need::Own(own);
+            }
         }
     }
     needs
@@ -170,7 +175,8 @@ async fn declare(
     needs: &[Need],
 ) -> Result<Option<Description>, Error> {
     let wanted: Vec<_> = (0..needs.len()).filter(|at| matches!(needs[*at], Need::Own(_))).collect();
-    if wanted.len() > 1
+    let has_numbers = needs.iter().any(|it| matches!(it, Need::Number(_)));
+    if (wanted.len() > 1 || has_numbers)
         && let Some(description) = attempt(client, text, inferred, needs, &wanted).await?
     {
         return Ok(Some(description));
@@ -183,7 +189,21 @@ async fn declare(
             None => accepted.truncate(accepted.len() - 1),
         }
     }
+    if has_numbers && described.is_none() {
+        let description = Description::fetch_declared(client, text, types_of(needs, &[])).await?;
+        return Ok(Some(Description { parsed: None, ..description }));
+    }
     Ok(described)
+}
+
+/// The types that declare the `chosen` parameters, and all that must be numbers.
+fn types_of(needs: &[Need], chosen: &[usize]) -> Vec<Type> {
+    let type_of = |(index, need): (usize, &Need)| match need {
+        Need::Own(own) if chosen.binary_search(&index).is_ok() => own.clone(),
+        Need::Number(own) => own.clone(),
+        _ => UNSPECIFIED.clone(),
+    };
+    needs.iter().enumerate().map(type_of).collect()
 }
 
 /// Describes the statement in a savepoint, declaring the `chosen` parameters. Returns `None` if the
@@ -195,11 +215,7 @@ async fn attempt(
     needs: &[Need],
     chosen: &[usize],
 ) -> Result<Option<Description>, Error> {
-    let types = needs.iter().enumerate().map(|(index, need)| match need {
-        Need::Own(own) if chosen.binary_search(&index).is_ok() => own.clone(),
-        _ => UNSPECIFIED.clone(),
-    });
-    let types: Vec<_> = types.collect();
+    let types = types_of(needs, chosen);
     client.batch_execute("SAVEPOINT unanimity_types").await?;
     let description = match Description::fetch_declared(client, text, types).await {
         Ok(description) => Some(Description { parsed: None, ..description }),
@@ -232,6 +248,15 @@ fn is_needed(own: &Type, inferred: &Type, usage: Usage) -> bool {
         Type::INT8 | Type::FLOAT8 | Type::INTERVAL => !is_with_column,
         _ => is_free,
     }
+}
+
+fn is_number(own: &Type) -> bool {
+    matches!(*own, Type::INT4 | Type::INT8 | Type::FLOAT8 | Type::NUMERIC)
+}
+
+fn is_text(inferred: &Type) -> bool {
+    matches!(*inferred, Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME)
+        || inferred.name() == "citext"
 }
 
 /// Whether an int in arithmetic with a column is not inferred to be a number, as in `day - $1`.
