@@ -5,6 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from servers.pgbouncer_server import PgBouncer
 from servers.sql_databases import KINDS, Database
 from unanimity import CoordinationService, StoreError
 from unanimity.stores import MySqlStore, PostgresStore, SqliteStore
@@ -61,6 +62,17 @@ async def test_a_cancelled_fetch_stops_in_the_database(reader, in_snapshot):
             await until(lambda: not reader.is_running(), "the query has ended")
             rows = await sources["rows"].fetch("SELECT id FROM orders")
             assert rows == ([] if in_snapshot else [{"id": 1}])
+
+
+async def test_pgbouncer_survives_cancellations(request, postgres):
+    reader = Reader("postgres", request)
+    with PgBouncer(postgres.port, 2) as pooler:
+        reader.store = PostgresStore(pooler.dsn(reader.database.address.rpartition("/")[2]))
+        async with reader.service():
+            for _ in range(25):
+                (await reader.begin(reader.store)).cancel()
+                await until(lambda: not reader.is_running(), "the query has ended")
+            assert await reader.store.fetch("SELECT 1 AS n") == [{"n": 1}]
 
 
 async def test_closing_cancels_a_query_at_the_deadline_unless_another_service_has_the_store(reader):

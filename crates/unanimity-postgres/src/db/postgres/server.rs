@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rustls::ClientConfig;
@@ -168,24 +169,40 @@ pub struct Canceller {
     transport: Transport,
 }
 
+/// How long the connection of a cancel request stays open for the server to close it.
+const CANCEL_CLOSE_MAX: Duration = Duration::from_secs(30);
+
 impl Canceller {
     /// Sends one cancel request. Failures are ignored, because the statement's result shows whether
     /// it was cancelled.
     pub async fn cancel(&self) {
-        if let Ok((stream, _)) = self.transport.open().await {
-            let _ = self.token.cancel_query_raw(stream, NoopTls).await;
+        let (Some(request), Ok((mut stream, _))) =
+            (self.request().await, self.transport.open().await)
+        else {
+            return;
+        };
+        if stream.write_all(&request).await.is_ok() && stream.flush().await.is_ok() {
+            // PgBouncer 1.18 exits if the client closes first, so this outlasts an impatient
+            // caller.
+            let closed = async move { stream.read(&mut [0]).await.map(drop) };
+            drop(tokio::spawn(timeout(CANCEL_CLOSE_MAX, closed)).await);
         }
     }
 
     /// The backend process id that was reported at startup. A pooler reports a made-up id.
     pub async fn process(&self) -> Option<i32> {
         const PROCESS: std::ops::Range<usize> = 8..12;
+        Some(i32::from_be_bytes(self.request().await?[PROCESS].try_into().ok()?))
+    }
+
+    /// The bytes of the cancel request, which the driver does not expose.
+    async fn request(&self) -> Option<[u8; 16]> {
         let mut request = [0; 16];
         let (mut near, far) = tokio::io::duplex(request.len());
         let stream = Stream::new(Box::new(far), None);
         self.token.cancel_query_raw(stream, NoopTls).await.ok()?;
         near.read_exact(&mut request).await.ok()?;
-        Some(i32::from_be_bytes(request[PROCESS].try_into().ok()?))
+        Some(request)
     }
 }
 
