@@ -13,15 +13,16 @@
 //! never removed on the basis of age alone. Stores are cleared first, so an id that is unknown to
 //! the journal is new everywhere.
 //!
-//! Each service clears its own stores. Services that share a journal run this at the same interval,
-//! so the journal keeps a coordination for two extra rounds. A coordination that involves another
-//! service's store is removed by that service. A run or a choreographed saga stays for as long as
-//! one of its parts does ([`crate::journal::removal`]).
+//! Each service clears its own stores, in its [`turn`]. Services that share a journal run this at
+//! the same interval, so the journal keeps a coordination for two extra rounds. A coordination that
+//! involves another service's store is removed by that service. A run or a choreographed saga stays
+//! for as long as one of its parts does ([`crate::journal::removal`]).
 //!
 //! Invariants: `waiting` is sorted by sequence number. The journal removes a coordination only
 //! after all of its stores have been cleared, or a year later.
 
 mod decisions;
+mod turn;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -45,6 +46,7 @@ use crate::protocol::retention_schedule::Schedule;
 use crate::protocol::rewind::{NoteChange, Notes};
 
 use self::decisions::Decisions;
+use self::turn::Turn;
 use super::clock::Clock;
 use super::core::{Core, Message};
 use super::error::{EngineError, EngineReply};
@@ -338,6 +340,7 @@ impl History {
         let (mut began_until, mut seen) = (until, HashSet::new());
         let (mut outcome, mut removal, mut removed) = (Ok(()), Removal::default(), 0);
         let mut decisions = self.decisions(policy.is_some_and(|it| it.is_on_demand));
+        let mut turn = None;
         loop {
             if Core::running(&self.core).is_none() {
                 return Err(EngineError::Closed);
@@ -352,6 +355,11 @@ impl History {
                 answer_of(|reply| self.journal.history(filter, reply)).await;
             let page = page?;
             let Some(last) = page.last() else { return outcome.map(|()| removed) };
+            if turn.is_none() && page.iter().any(|it| had_ended(it, until)) {
+                // The page may be out of date afterwards.
+                turn = Some(Turn::take(&self.core, policy.is_none_or(|it| it.is_on_demand)).await?);
+                continue;
+            }
             // The next page repeats coordinations that started at the same instant as the last one.
             began_until = if last.created_at < began_until {
                 last.created_at
@@ -363,7 +371,7 @@ impl History {
                 .iter()
                 .filter(|it| !seen.contains(&it.request.id) && !is_erasure_note(&it.request))
                 .collect();
-            let (cleared, done) = self.clear(&fresh, until).await?;
+            let (cleared, done) = self.clear(&fresh, until, turn.as_ref()).await?;
             outcome = outcome.and(done);
             if let Some(Policy { longer, is_on_demand }) = policy {
                 // A part begins after its whole, so it is on the same page or an earlier one.
@@ -392,7 +400,7 @@ impl History {
         let (until, mut requests) = (Clock::start().now(), Vec::new());
         for some in found.chunks(PAGE) {
             let some: Vec<&StoredCoordination> = some.iter().rev().collect();
-            let (cleared, done) = self.clear(&some, until).await?;
+            let (cleared, done) = self.clear(&some, until, None).await?;
             done?;
             let chosen = removable(&some, &cleared, until, true, &mut removal);
             self.free(&some, |it| !cleared.contains(it) && chosen.iter().any(|one| one.id == *it))
@@ -439,6 +447,7 @@ impl History {
         &self,
         found: &[&StoredCoordination],
         until: Timestamp,
+        turn: Option<&Turn>,
     ) -> Result<(HashSet<CoordinationId>, Result<(), EngineError>), EngineError> {
         let mut by_store: HashMap<&StoreName, Vec<EndedCoordination>> = HashMap::new();
         let mut clearable = Vec::with_capacity(found.len());
@@ -455,6 +464,7 @@ impl History {
         let mut cleared: HashSet<&StoreName> = HashSet::new();
         for (name, participant, _) in &self.stores {
             let Some(parts) = by_store.remove(name) else { continue };
+            turn.map_or(Ok(()), |it| it.check(name))?;
             let answer: Result<(), ParticipantError> =
                 answer_of(|reply| participant.clear(parts, reply)).await;
             match answer {

@@ -382,3 +382,37 @@ async def test_retention_prunes_the_decisions_of_removed_coordinations(
                 "'{}', 'me', now() - interval '1 day' FROM generate_series(1, 25000) n"
             )
             await until(lambda: ids() == [kept])
+
+
+@pytest.mark.parametrize("place", ["file", "postgres"])
+async def test_an_id_stays_until_every_round_that_is_clearing_it_has_ended(
+    tmp_path: Path, postgres: PostgresCluster, place: str
+) -> None:
+    class Slow(Ledger):
+        async def forget_transactions(self, transaction_ids: list[str]) -> None:
+            is_forgetting.set()
+            await may_forget.wait()
+
+    def service(make: Any) -> CoordinationService:
+        stores = {name: make(name) for name in ("left", "right")}
+        return CoordinationService(stores, journal=journal, config={"retention": settings})
+
+    async def has_waited() -> bool:
+        assert await quick.describe(id) is not None
+        return any(it.state == "waiting" for it in await quick.locks())
+
+    async def is_removed() -> bool:
+        return await quick.describe(id) is None
+
+    journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)
+    settings = {"finished_days": 1e-6, "retention_interval_seconds": 0.05}
+    is_forgetting, may_forget = asyncio.Event(), asyncio.Event()
+    async with service(Slow) as slow:
+        id = await _put(slow, "a")
+        await is_forgetting.wait()
+        async with service(Ledger) as quick:
+            try:
+                await until(has_waited)
+            finally:
+                may_forget.set()
+            await until(is_removed)
