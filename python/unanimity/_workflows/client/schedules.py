@@ -84,6 +84,7 @@ class Schedule:
         """
         await self.describe()
         workflows = self._workflows
+        await workflows.ready()
         return WorkflowRun(
             workflows, await workflows.call(workflows.runs.run_schedule_now, self.id)
         )
