@@ -212,7 +212,7 @@ class StoreApp:
             if problem := ignored_field(operation, is_step, {str(operation.get("store")): fields}):
                 if is_step:
                     return OperationResult(name, "FAILED", None, problem, retryable=False)
-                return PrepareResult(name, "ABORT", error_message=problem)
+                return PrepareResult(name, "ABORT", problem)
         return None
 
 

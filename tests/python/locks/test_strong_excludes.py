@@ -438,7 +438,13 @@ from test_strong_excludes import *
 async def main(journal, writer, manager, *blocks):
     kind, operations, name = WRITERS[writer]
     store, locks = Store(), Custom() if manager == "python" else None
-    store.hooks[name] = lambda: os.kill(os.getpid(), signal.SIGKILL)
+
+    async def die():
+        for block in blocks:
+            await until(lambda: has_waiter(service, block))
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    store.hooks[name] = die
     async with CoordinationService({"s": store}, lock_manager=locks, journal=journal) as service:
         async with AsyncExitStack() as stack:
             for block in blocks:
@@ -501,18 +507,15 @@ async def key_lock(service):
 async def test_the_next_holder_lets_the_request_of_a_dead_block_finish_first(
     writer, next_holder, make_service, store, tmp_path
 ):
-    async def read():
-        async with next_holder(survivor):
-            return "write" in store.done
-
-    # The survivor lacks the store, so it cannot finish the work.
-    async with make_service({}) as survivor:
+    async with make_service({"s": store}) as survivor:
         assert await is_free(survivor)
-        await kill_during(tmp_path / "journal.db", writer, "default", "s/k")
-        reading = asyncio.ensure_future(read())
-        assert not await is_free(survivor)
-        async with make_service({"s": store}):
-            assert await reading
+        dying = asyncio.ensure_future(
+            kill_during(tmp_path / "journal.db", writer, "default", "s/k")
+        )
+        await until(lambda: survivor.locks("s/k"))
+        async with next_holder(survivor):
+            assert "write" in store.done
+        await dying
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")

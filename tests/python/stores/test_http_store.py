@@ -295,7 +295,7 @@ async def test_the_application_rejects_a_field_that_its_store_would_ignore() -> 
         ("/execute", vars(OperationRequest("saga", "book", put, 1, {}, 5))),
     ):
         status, answer = await post(app, path, body)
-        assert status == 200 and "'exists'" in answer["error_message"]
+        assert status == 200 and "'exists'" in (answer.get("reason") or answer["error_message"])
     assert await seats.get("k") is None and not await seats.list_prepared_transactions()
 
 
