@@ -13,8 +13,8 @@ use unanimity::model::value::Value;
 use crate::errors;
 use crate::values::convert::{from_value, value_or};
 
-/// Reads a file. Returns its tree, whose nodes are built with `make(value, line, spelling)`, and any
-/// problems found.
+/// Reads a file. Returns its tree, whose nodes are built with `make(value, line, spelling)`, and
+/// any problems found.
 #[pyfunction]
 pub(crate) fn read_yaml<'py>(
     path: PathBuf,

@@ -159,11 +159,10 @@ def from_config(key, path):
     return config.setting(key).value
 
 
+NODES = [f"a={closed_address()}"]
 ARGUMENTS = {
     "journal=": lambda it: CoordinationService({}, journal=it)._journal,
-    "data_dir=": lambda it: (
-        RaftConsensusService("a", [f"a={closed_address()}"], data_dir=it).data_dir
-    ),
+    "data_dir=": lambda it: RaftConsensusService("a", NODES, data_dir=it).data_dir,
     "FileStore": lambda it: FileStore(it)._path,
     "SqliteStore": lambda it: SqliteStore(it)._path,
 }

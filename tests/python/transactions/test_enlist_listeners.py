@@ -104,8 +104,12 @@ def test_a_deferred_trigger_is_the_reason_for_the_abort(shop):
             "CREATE CONSTRAINT TRIGGER veto AFTER INSERT ON orders INITIALLY DEFERRED "
             "FOR EACH ROW EXECUTE FUNCTION veto()"
         )
-    with Session(shop.engine) as session, pytest.raises(TransactionAborted, match="over the limit"):
+    with (
+        Session(shop.engine) as session,
+        pytest.raises(TransactionAborted, match="P0001") as raised,
+    ):
         shop.order(session)
+    assert "over the limit" in str(raised.value.__cause__)
     assert shop.orders() == (0, 0)
 
 
@@ -115,8 +119,9 @@ def test_an_error_before_the_commit_is_the_reason_for_the_abort(shop):
 
     with Session(shop.engine) as session:
         event.listen(session, "before_commit", veto)
-        with pytest.raises(TransactionAborted, match="ValueError: over the limit"):
+        with pytest.raises(TransactionAborted, match="ValueError") as raised:
             shop.order(session)
+    assert str(raised.value.__cause__) == "over the limit"
     assert shop.orders() == (0, 0)
 
 

@@ -407,7 +407,7 @@ def test_a_failure_at_commit_aborts_with_its_reason(
     deferred = "ALTER TABLE t ADD u INT DEFAULT 1 UNIQUE DEFERRABLE INITIALLY DEFERRED"
 
     async def fails(here: World, one: Any) -> None:
-        with pytest.raises(TransactionAborted, match="duplicate key"):
+        with pytest.raises(TransactionAborted, match="23505, constraint t_u_key"):
             async with here.service.transaction() as tx:
                 await tx.enlist(one)
                 for number in (1, 2):

@@ -24,7 +24,8 @@ pub fn read_secret(name: &str) -> Result<String, String> {
 }
 
 /// Returns the secret in a file's content, without the whitespace that editors and people add
-/// around it. Any byte of a binary key may look like whitespace, so that loses only a final newline.
+/// around it. Any byte of a binary key may look like whitespace, so that loses only a final
+/// newline.
 pub fn secret_of(content: &[u8]) -> Vec<u8> {
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(content);
     if is_malformed || text.contains(|it: char| it.is_control() && !it.is_ascii_whitespace()) {

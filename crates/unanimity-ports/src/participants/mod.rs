@@ -517,7 +517,8 @@ pub trait Participant: Send + Sync {
         false
     }
 
-    /// Forgets the position of the last applied event, because a rebuild is about to clear the store.
+    /// Forgets the position of the last applied event, because a rebuild is about to clear the
+    /// store.
     fn rewind_projection(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));
     }

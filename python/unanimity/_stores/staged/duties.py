@@ -20,6 +20,7 @@ from ..._base.journal_address import refuse_address
 from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._base.paths import absolute_path
+from ..._base.timeouts import with_timeout
 from ..._engine import is_postgres_address, libpq_address
 from ..._exceptions import InvalidRequest
 from ..._runtime import bridge
@@ -143,7 +144,7 @@ class StagedDuties(IStorageStore):
     async def _place_of_data(self) -> str | None:
         """Identify the staging area and the location, unless the area is unavailable."""
         try:
-            number = await asyncio.wait_for(in_thread(self._staging.number), _PLACE_SECONDS)
+            number = await with_timeout(in_thread(self._staging.number), _PLACE_SECONDS)
         except Exception as error:
             # The service starts all the same, and the calls of the store report the error.
             _LOG.debug("store '%s' could not read its staging area: %r", self.store_name, error)

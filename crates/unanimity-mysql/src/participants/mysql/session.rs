@@ -143,8 +143,9 @@ impl MySqlConnector {
                 if self.server.is_tls_optional && error.kind() == ErrorKind::InvalidData =>
             {
                 return Err(format!(
-                    "{error}; the server offers TLS, but the handshake failed. Fix its TLS settings, or \
-                     add ?ssl-mode=DISABLED to the address to connect without encryption"
+                    "{error}; the server offers TLS, but the handshake failed. Fix its TLS \
+                     settings, or add ?ssl-mode=DISABLED to the address to connect without \
+                     encryption"
                 ));
             }
             conn => conn,
