@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import re
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -215,13 +217,13 @@ async def test_a_run_with_a_string_that_is_too_long_today_still_resumes(tmp_path
         *((cron, None) for cron in ("0 0 */2 * +1", "0 0 1-31/2 * 1", "0 0 */2 * *")),
     ],
 )
-async def test_day_fields_that_other_crons_combine_differently_are_reported(caplog, cron, advice):
+async def test_day_fields_that_other_crons_combine_differently_are_rejected(cron, advice):
     @durable.workflow
     async def job(): ...
 
     async with memory_service(workflows=[job]) as service:
-        await service.schedule(job, id="s", cron=cron)
-    assert advice in caplog.text if advice else "cron expression" not in caplog.text
+        with pytest.raises(InvalidRequest, match=re.escape(advice)) if advice else nullcontext():
+            await service.schedule(job, id="s", cron=cron)
 
 
 @durable.step

@@ -7,7 +7,6 @@ from datetime import datetime, timezone, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from ..._base.arguments import NAME_MAX, brief, checked_text
-from ..._base.log import logger
 from ..._base.module_names import keep_module_name
 from ..._engine import schedule_id
 from ..._exceptions import InvalidRequest
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from ..declarations.decorators import WorkflowFunction
     from ..worker.service_workflows import Workflows
 
-_logger = logger("unanimity.workflows")
 
 # The id of a run appends a time to that of its schedule.
 _ID_MAX = 72
@@ -129,22 +127,22 @@ def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:
             f"zone must be an IANA name or a ZoneInfo, got {brief(zone)}; use a name such as "
             "'Europe/Berlin', or 'Etc/GMT-2' for the fixed offset UTC+2"
         )
-    _warn_about_days(checked_text(cron, "cron", NAME_MAX))
+    _check_days(checked_text(cron, "cron", NAME_MAX))
     return {"cron": {"pattern": cron, "zone": checked_text(name, "zone", NAME_MAX)}}
 
 
-def _warn_about_days(cron: str) -> None:
-    """Warn about day fields that Vixie cron combines with AND, because one starts with `*`."""
+def _check_days(cron: str) -> None:
+    """Reject day fields that Vixie cron combines with AND, because one starts with `*`."""
     fields = cron.split()
     days = (fields[-3], fields[-1]) if len(fields) >= 5 else ("*", "*")
     if not any(it.startswith("*/") for it in days) or {"*", "?"} & set(days) or "+" in days[1]:
         return
     both = [*fields[:-1], f"+{days[1]}"]
     either = [*fields[:-3], days[0].replace("*", "1-31"), fields[-2], days[1].replace("*", "0-6")]
-    _logger.warning(
-        "the cron expression '%s' matches the days that match either of its day fields, whereas "
-        "the cron of most systems requires both; write '%s' for both, or '%s' for either",
-        *(cron, " ".join(both), " ".join(either)),
+    raise InvalidRequest(
+        f"the cron expression '{cron}' is ambiguous, because a day may have to match both of its "
+        f"day fields, or either; write '{' '.join(both)}' for both, or '{' '.join(either)}' for "
+        "either"
     )
 
 
