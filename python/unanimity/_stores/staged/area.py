@@ -230,11 +230,6 @@ class Staging(ABC):
         rows = self._all("SELECT changes FROM transactions WHERE id = ?", transaction_id)
         return _changes_of(rows[0][0]) if rows else []
 
-    def held_keys(self, transaction_id: str) -> list[str]:
-        """Return the keys that a transaction has locked."""
-        (holder,) = _holder_of_transaction(transaction_id)
-        return [key for (key,) in self._all("SELECT key FROM held WHERE holder = ?", holder)]
-
     def prepared(self) -> list[str]:
         """List the transactions that are undecided or not fully applied."""
         select = (

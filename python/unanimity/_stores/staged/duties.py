@@ -154,9 +154,6 @@ class StagedDuties(IStorageStore):
     def _discard_begun(self, changes: list[Change]) -> None:
         """Remove what `_changes` has written to the store."""
 
-    def _discard_unrecorded(self, keys: list[str]) -> None:
-        """Remove what `_changes` may have begun for these keys if it was killed before `note`."""
-
     def _markers_of(self, changes: list[Change]) -> list[str]:
         """Return the ids of the markers that `_apply` writes to the store to be idempotent."""
         return []
@@ -401,8 +398,6 @@ class StagedDuties(IStorageStore):
             if self._prepares_once and state in _NOT_APPLIED:
                 changes = self._staging.changes(transaction_id)
                 self._discard_begun(changes)
-                if state is None and not changes:
-                    self._discard_unrecorded(self._staging.held_keys(transaction_id))
                 if state == "held":
                     self._delete_markers_if_any(self._markers_of(changes))
             if self._staging.abort(transaction_id):
