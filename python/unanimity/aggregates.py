@@ -536,9 +536,9 @@ class Aggregates(Generic[_Aggregate]):
         try:
             others = differing_attributes(vars(aggregate), load)
         except Exception as error:
-            # `get` will raise it too, and a program may only append.
-            _logger.warning("the %s %r cannot be loaded: %r; %s", kind, stream_id, error, remedy)
-            return
+            raise InvalidUse(
+                f"cannot add the {kind} {stream_id!r}, because it could not be loaded; {remedy}"
+            ) from error
         if others:
             raise InvalidUse(
                 f"cannot add the {kind} {stream_id!r}, because it would be loaded with another "

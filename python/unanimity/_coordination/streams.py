@@ -201,7 +201,8 @@ class EventStreams(ServiceInspection):
 
         Use this if the store already has the event, or must do without it. To retry the event
         instead, call `redrive`. Returns False, and changes nothing, unless the projection is parked
-        at `position`, which `projections` reports as `parked_at_position`.
+        at `position`, which `projections` reports as `parked_at_position`. The service must have
+        the store.
         """
         checked_text(store_name, "store_name")
         at = _checked_count(position, "position")

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import date, time, timedelta
+from numbers import Number
 from typing import Any
 
 from .._exceptions import InvalidRequest
@@ -39,10 +41,14 @@ def read_attributes(record: Any) -> dict[str, Any] | None:
 def differing_attributes(saved: dict[str, Any], load: Callable[[], dict[str, Any]]) -> list[str]:
     """Return the names that `load` gives other values.
 
-    Skips what is not state: a value that cannot be recorded, that is None after the load, as an
-    injected collaborator is, or that differs between two loads.
+    Skips what is not state: a value that cannot be recorded, that differs between two loads, or
+    that may be an injected collaborator, which is None after the load.
     """
-    first = _records({name: it for name, it in load().items() if it is not None})
+
+    def is_state(name: str, loaded: Any) -> bool:
+        return loaded is not None or isinstance(saved.get(name), (Number, date, time, timedelta))
+
+    first = _records({name: it for name, it in load().items() if is_state(name, it)})
     own = _records({name: it for name, it in saved.items() if name in first})
     names = [it for it in own if not is_same(own[it], first[it])]
     second = _records(load()) if names else {}

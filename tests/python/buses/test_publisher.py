@@ -80,3 +80,16 @@ async def test_close_keeps_its_deadline_and_logs_what_it_drops(caplog):
     await commit(service, "ab")
     await service.close(timeout=0)
     assert "dropped 4 events" in caplog.text
+
+
+async def test_a_bus_that_recovers_for_a_later_event_keeps_the_order_of_streams(monkeypatch):
+    def is_down(event):
+        if (event["coordination_id"], event["type"]) != ("a", ENDS[0]):
+            bus.fails = lambda _: False
+        return bus.fails is is_down
+
+    monkeypatch.setattr(publisher, "_AFTER_OUTAGE", (0, 3))
+    bus = Bus(ConnectionError, is_down)
+    async with service_of(bus) as service:
+        await commit(service, "ab")
+    assert sorted(bus.seen, key=lambda it: it[0]) == events_of("ab")

@@ -196,3 +196,14 @@ async def test_collaborators_and_generated_values_are_ignored_but_times_are_not(
         assert not caplog.records
         with pytest.raises(InvalidUse, match="another value in 'dates'"):
             await tickets.add("two", Ticket(due=date(2031, 1, 1)))
+
+
+@pytest.mark.parametrize("parameter", ["due", "due=None"])
+async def test_an_aggregate_that_would_lose_an_argument_is_not_added(parameter):
+    namespace = {}
+    exec(f"def __init__(self, {parameter}): self.due = due; self.open()", namespace)
+    kind = type("Loan", (Order,), {"__init__": namespace["__init__"]})
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        with pytest.raises(InvalidUse, match=r"decorate .*@event"):
+            await Aggregates(service, kind, "audit").add("one", kind(date(2031, 1, 1)))
+        assert await service.read_stream("one") == []

@@ -98,6 +98,9 @@ async def test_a_sql_projection_parks_at_the_failing_event_of_a_batch(address, t
         assert await seen(service) == [1, 2, 3, 4]
         with console(tmp_path / "j.db") as ask:
             assert re.search(r"lag.*balances\s*4\s*4", Outline(ask("/stores")).text)
+        async with CoordinationService({}, journal=tmp_path / "j.db") as other:
+            with pytest.raises(InvalidRequest, match="a service that has this store"):
+                await other.mark_event_applied("balances", 5)
         assert not await service.mark_event_applied("balances", 6)
         assert await service.mark_event_applied("balances", 5)
         await reaches(service, position=8, lag=0)
@@ -109,6 +112,11 @@ async def test_a_sql_projection_follows_its_own_position(tmp_path):
     for number, rows in enumerate((first, second, first), 1):
         async with CoordinationService(stores_at(rows), journal=tmp_path / "j.db") as service:
             await append(service, f"c{number}", deposit("ada", 1))
+            if rows == second:
+                # It may have been filled by another projection of that name.
+                assert "has no position" in (await state(service)).error_message
+                assert await seen(service) == []
+                await service.rebuild_projection("balances", clear=None)
             assert await seen(service) == list(range(1, number + 1))
     async with CoordinationService(stores_at(first), journal=tmp_path / "other.db") as service:
         await append(service, "c1", *[deposit("ada", 1)] * 4)

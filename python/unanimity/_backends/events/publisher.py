@@ -133,20 +133,26 @@ class Publisher:
             seconds, count = _AFTER_OUTAGE if is_outage(error) else _AFTER_ERROR
             is_known = type(error) is self._rejection and pause == _PAUSE_SECONDS_MIN
             if (is_known or monotonic() - since >= seconds) and not _is_down(error):
-                if await self._pass_rejected(count):
+                if await self._pass_rejected(count, is_outage(error)):
                     return None
                 since = monotonic()
             await asyncio.sleep(pause)
             pause = min(2 * pause, _PAUSE_SECONDS_MAX)
         return None
 
-    async def _pass_rejected(self, count: int) -> bool:
+    async def _pass_rejected(self, count: int, may_be_down: bool) -> bool:
         """Look for a later event that the bus accepts, and then settle the events before it.
 
         An error need not tell an outage from a rejection, but the success of another event does.
         """
-        passed = [self._queue[0]]
-        for later in list(islice(self._queue, 1, count + 1)):
+        passed, others = [self._queue[0]], list(islice(self._queue, 1, _LAG_EVENTS))
+        if may_be_down:
+            # The bus may come back during the search, and a stream must then keep its order.
+            firsts: dict[str, _Waiting] = {}
+            for waiting in passed + others:
+                firsts.setdefault(stream_of(waiting.event), waiting)
+            others = [*firsts.values()][1:]
+        for later in others[:count]:
             if (error := await self._attempt(later)) is None:
                 break
             if _is_down(error):

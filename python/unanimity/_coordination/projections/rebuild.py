@@ -60,6 +60,9 @@ async def rebuild(service: ServiceCore, name: str, clear: Any) -> int:
 
 async def mark_applied(service: ServiceCore, name: str, position: int) -> bool:
     """Continue after the event at which a projection is parked."""
+    if name not in service.stores:
+        # Only the store can tell whether it keeps a position of its own.
+        raise _cannot_project(name, "mark its event in a service that has this store")
     async with _lock(service, name):
         record = await _record_of(service, name)
         if record is None or record.parked_at_position != position or position == _STOPPED:

@@ -156,6 +156,10 @@ class SqlProjector:
     async def _position(self) -> int:
         if not await self._store.fetch(_EXISTS[self._dialect]):
             await self._create_table()
+        # The journal follows the row, so it is read first.
+        has_begun = any(
+            it.position for it in await self._service.projections() if it.store_name == self._name
+        )
         for row in await self._store.fetch(self._sql(_SELECT), [self._name]):
             last = await self._service._call_coordinator(Streams.last_position)
             if row["journal"] != await self._journal() or row["position"] > last:
@@ -165,6 +169,11 @@ class SqlProjector:
                     f"rebuild_projection({self._name!r}, clear=...)"
                 )
             return int(row["position"])
+        if has_begun:
+            raise Permanent(
+                "it has applied events before, but its store has no position, and may have their "
+                f"data; call rebuild_projection({self._name!r}, clear=...)"
+            )
         return 0
 
     async def _create_table(self) -> None:
