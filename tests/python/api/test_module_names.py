@@ -20,6 +20,7 @@ MODULES = {
     "_alerting": "LogAlerting",
     "_config": "CoordinationConfig ConfigSetting ConfigProblem",
     "_consensus": "IConsensusService",
+    "_coordination.projections.sql": "SqlProjection",
     "_event_buses": "InProcessEventBus JournalEventBus PostgresEventBus NatsEventBus",
     "_event_handler": "CoordinationEventHandler",
     "_events": "IEventBus Subscription ParkedEvent",

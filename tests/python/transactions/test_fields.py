@@ -488,15 +488,14 @@ async def test_each_event_expects_the_version_before_the_request_or_before_itsel
         (SimpleNamespace(store_name="s", status="FAILED", result=None), False),
         ((False, "full"), False),
         ({"status": "SUCCESS"}, True),
-        ({"payment": 7, "status": "FAILED"}, True),
-        ({"payment": 7, "status": "FAILED", "error_message": "declined"}, True),
-        ({"event_id": 3, "status": "REJECTED", "reason": "declined"}, True),
-        (SimpleNamespace(job=7, status="FAILED", retryable=True), True),
-        ({"order": 7, "store_name": "Berlin", "status": "REJECTED"}, True),
+        ({"payment": 7, "status": "FAILED"}, False),
+        ({"payment": 7, "status": "FAILED", "error_message": "declined"}, False),
+        ({"event_id": 3, "status": "REJECTED", "reason": "declined"}, False),
+        (SimpleNamespace(job=7, status="FAILED", retryable=True), False),
+        ({"order": 7, "store_name": "Berlin", "status": "REJECTED"}, False),
         (7, True),
     ],
 )
-@pytest.mark.filterwarnings("ignore:a store returned")
 async def test_a_failure_status_of_a_projection_is_no_success(service, store, answer, is_applied):
     answers = []
 
