@@ -161,17 +161,29 @@ async fn writer(pool: &Arc<Pool>) -> Result<Lease, String> {
     Ok(lease)
 }
 
-/// Cancels a connection's statement, or kills the connection.
-async fn kill(store: &Store, what: &str, connection: u64) {
+/// Cancels a session's statement, or kills its connection.
+async fn kill(store: &Store, what: &str, name: &str) {
     // A query may outlast its pool.
     if store.pool.is_closed() {
         if let Ok(mut session) = store.pool.connector.open().await {
-            drop(text::kill(&mut session.conn, what, connection).await);
+            kill_holder(&mut session.conn, what, name).await;
         }
     } else if let Ok(mut lease) = store.pool.lease(Purpose::Delivery).await
-        && text::kill(&mut lease.session().conn, what, connection).await.is_ok()
+        && kill_holder(&mut lease.session().conn, what, name).await
     {
         lease.mark_clean();
+    }
+}
+
+/// Asks for the connection's id, because after a failover the known one may be another client's.
+/// Returns whether the server has responded.
+async fn kill_holder(conn: &mut mysql_async::Conn, what: &str, name: &str) -> bool {
+    let Ok(id) = text::value(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await else {
+        return false;
+    };
+    match id.and_then(|it| it.parse().ok()) {
+        Some(id) => text::kill(conn, what, id).await.is_ok(),
+        None => true,
     }
 }
 
@@ -190,8 +202,8 @@ impl Dialect for MySql {
     type Connector = MySqlConnector;
     type Slot = ();
     type Names = Xids;
-    /// The server's id for the connection.
-    type CancelKey = u64;
+    /// The name of the lock that the session holds.
+    type CancelKey = String;
 
     const SYNTAX: Syntax = Syntax::Mysql;
     const KEEPS_CONNECTIONS: bool = true;
@@ -235,6 +247,18 @@ impl Dialect for MySql {
         Ok(Xids::new(cluster, name, &database))
     }
 
+    /// Asks for the connection's id, because after a failover the known one may be another client's.
+    /// Returns whether the server has responded.
+    async fn kill_holder(conn: &mut mysql_async::Conn, what: &str, name: &str) -> bool {
+        let Ok(id) = text::value(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await else {
+            return false;
+        };
+        match id.and_then(|it| it.parse().ok()) {
+            Some(id) => text::kill(conn, what, id).await.is_ok(),
+            None => true,
+        }
+    }
+
     async fn fetch(
         lease: &mut Lease,
         text: &str,
@@ -265,16 +289,16 @@ impl Dialect for MySql {
         Ok(read.map_err(|it| format!("the query {}", it.reason()))?.rows.unwrap_or_default())
     }
 
-    fn cancel_key(lease: &mut Lease) -> u64 {
-        lease.session().conn.id().into()
+    fn cancel_key(lease: &mut Lease) -> String {
+        lease.session().name.clone()
     }
 
-    async fn cancel(store: &Store, connection: &u64) {
-        let _ = timeout(CANCEL_TIMEOUT, kill(store, "QUERY", *connection)).await;
+    async fn cancel(store: &Store, name: &String) {
+        let _ = timeout(CANCEL_TIMEOUT, kill(store, "QUERY", name)).await;
     }
 
-    async fn disconnect(store: &Store, connection: &u64) {
-        let _ = timeout(DISCONNECT_TIMEOUT, kill(store, "CONNECTION", *connection)).await;
+    async fn disconnect(store: &Store, name: &String) {
+        let _ = timeout(DISCONNECT_TIMEOUT, kill(store, "CONNECTION", name)).await;
     }
 
     async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
