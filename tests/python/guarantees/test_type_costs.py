@@ -67,11 +67,11 @@ async def nodes(folder, names="xyz"):
     [
         ("saga", "abz", {"locks": 1, "journal": 4, "cluster": 1}),
         ("choreography", "abz", {"locks": 3, "journal": 8, "bus_publish": 4}),
-        ("eventual", "ab", {"journal": 2}),
+        ("eventual", "ab", {"locks": 1, "journal": 2}),
     ],
 )
 async def test_a_request_waits_for_few_round_trips(server, tmp_path, kind, stores, expected):
-    """That makes 6, 2, and 19 for the choreography, each of whose messages is also claimed."""
+    """That makes 6, 3, and 19 for the choreography, each of whose messages is also claimed."""
     async with nodes(tmp_path, "x") as [node]:
         settings = [
             {

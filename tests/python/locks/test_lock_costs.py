@@ -120,8 +120,8 @@ async def test_a_block_releases_its_keys_together(manager, deployment):
 
     async with deployment(manager) as it:
         [cost] = await cost_of(lock_keys, it.server)
-    # Each key is locked and checked.
-    assert cost.statements <= {"postgres": 5, "zookeeper": 9}[manager]
+    # Each key is locked, looked up among the requests of dead blocks, and checked.
+    assert cost.statements <= {"postgres": 7, "zookeeper": 11}[manager]
 
 
 @pytest.mark.parametrize("manager", MANAGERS)
