@@ -284,6 +284,7 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
             "src/db/postgres/client.rs",
             "src/db/postgres/consensus_log.rs",
             "src/db/postgres/first_query.rs",
+            "src/db/postgres/server.rs",
             "src/db/postgres/session.rs",
         ];
         let is_connection = owners.contains(&path);

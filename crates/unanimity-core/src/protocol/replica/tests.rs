@@ -74,15 +74,16 @@ fn a_decision_is_forgotten_only_for_its_own_begin() {
     for (text, evidence) in all.clone() {
         feed.put("a", Command::Decide { id: id(text), decision: Decision::Commit, evidence });
     }
-    let stored = r#"[{"command":"note","key":"k","text":"v"},{"command":"forget_decisions",
+    let stored = r#"[{"command":"note","key":"retention k","text":"v"},
+        {"command":"forget_decisions",
         "decisions":[["same","j@1"],["later","j@1"],["own","j@1"],["unknown","j@1"]]}]"#;
     let commands: [Command; 2] = serde_json::from_str(stored).unwrap();
     assert_eq!(commands.map(|it| feed.put("a", it)), [Answer::Done, Answer::Count(1)]);
     let mut restored = Replica::restore(&feed.replica.snapshot()).unwrap();
     assert_eq!(all.map(|(text, _)| restored.decision(&id(text)).is_some()), [false, true, true]);
-    assert_eq!(restored.note("k"), Some("v"));
+    assert_eq!(restored.note("retention k"), Some("v"));
     restored.mark_restored(1);
-    assert_eq!(restored.note("k"), None);
+    assert_eq!(restored.note("retention k"), None);
 }
 
 #[test]

@@ -24,6 +24,7 @@ use super::search_path::SearchPath;
 use super::stream::{Endpoint, NoopTls, Stream};
 use super::tls;
 use super::version;
+use crate::base::tasks::spawn_boxed;
 use crate::db::tls::ClientTls;
 
 /// The `SSLRequest` message. The server responds with `S` if it supports TLS, or `N` if not.
@@ -185,7 +186,7 @@ impl Canceller {
             // PgBouncer 1.18 exits if the client closes first, so this outlasts an impatient
             // caller.
             let closed = async move { stream.read(&mut [0]).await.map(drop) };
-            drop(tokio::spawn(timeout(CANCEL_CLOSE_MAX, closed)).await);
+            drop(spawn_boxed(timeout(CANCEL_CLOSE_MAX, closed)).await);
         }
     }
 
