@@ -16,7 +16,7 @@ from functools import partial
 from inspect import isawaitable
 from threading import get_ident
 from time import time
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 from weakref import ref
 
 from .. import _engine
@@ -120,6 +120,7 @@ from .transactions.lossy_stores import (
 from .transactions.pending_rows import flush_async
 from .transactions.repairs import Repairs
 from .transactions.retry_attempts import IdLock, Retry
+from .transactions.retry_requests import RequestRetry
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -755,6 +756,11 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             is_new=coordination_id is None,
         )
 
+    @overload
+    async def retry(
+        self, coordination_id: CoordinationRequest, *, attempts: int = 5
+    ) -> CoordinationResult: ...
+    @overload
     async def retry(
         self,
         coordination_id: str,
@@ -763,7 +769,16 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         attempts: int = 5,
         timeout_seconds: int | None = None,
         metadata: dict[str, Any] | None = None,
-    ) -> _Answer:
+    ) -> _Answer: ...
+    async def retry(
+        self,
+        coordination_id: str | CoordinationRequest,
+        work: Callable[[Transaction], Awaitable[_Answer]] | None = None,
+        *,
+        attempts: int = 5,
+        timeout_seconds: int | None = None,
+        metadata: dict[str, Any] | None = None,
+    ) -> _Answer | CoordinationResult:
         """Call `work(tx)` in a transaction until an attempt commits, and return its result.
 
         After an abort, `work` is called again in a new transaction. Read the data that the
@@ -779,9 +794,13 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         id. Use `asyncio.wait_for` to limit the total time. The last attempt can still commit after
         such a timeout, in which case a later call with the same id returns its result.
 
+        You can also pass a two-phase commit request, as in `retry(request, attempts=3)`. It is
+        repeated after a temporary failure, such as an outage, a conflict or a timeout. The call
+        returns the last attempt's `CoordinationResult`, even if that attempt has failed.
+
         Args:
-            coordination_id: The id that all attempts share.
-            work: An async function that adds operations to the transaction.
+            coordination_id: The id that all attempts share, or a request.
+            work: An async function that adds operations to the transaction. Omit it for a request.
             attempts: The maximum number of attempts.
             timeout_seconds: The timeout for each attempt, counted from when `work` returns.
             metadata: The metadata of each attempt's transaction.
@@ -797,6 +816,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             >>> await service.retry("order-17", buy), await service.retry("order-17", buy)
             (4, 4)
         """
+        if work is None or isinstance(coordination_id, CoordinationRequest):
+            repeats = RequestRetry(self, coordination_id, attempts, work, timeout_seconds, metadata)
+            while True:
+                last = await self.coordinate_transaction(repeats.request())
+                if not await repeats.continues_after(last):
+                    return last
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
         tries = Retry(work, self, coordination_id, attempts, options)
 

@@ -33,6 +33,7 @@ from .._coordination.snapshots import Snapshots as _Snapshots
 from .._coordination.transactions.block import Transaction as _Transaction
 from .._coordination.transactions.pending_rows import flush
 from .._coordination.transactions.retry_attempts import IdLock, Retry
+from .._coordination.transactions.retry_requests import RequestRetry
 from .._exceptions import InvalidUse, UnanimityError
 from .._runtime.blocking import (
     Attribute,
@@ -464,6 +465,10 @@ class _Retry(Blocking, async_class=Retry):
     transaction = plain(Retry.transaction, Transaction)
 
 
+class _RequestRetry(Blocking, async_class=RequestRetry):
+    continues_after = blocking(RequestRetry.continues_after)
+
+
 class _Reading(Blocking, async_class=Reading):
     begin = blocking(Reading.begin)
     is_whole = blocking(Reading.is_whole)
@@ -667,6 +672,11 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     lock = plain(_CoordinationService.lock, ServiceLock)
     reset_fencing_tokens = blocking(_CoordinationService.reset_fencing_tokens)
 
+    @overload
+    def retry(
+        self, coordination_id: CoordinationRequest, *, attempts: int = 5
+    ) -> CoordinationResult: ...
+    @overload
     def retry(
         self,
         coordination_id: str,
@@ -675,11 +685,28 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         attempts: int = 5,
         timeout_seconds: int | None = None,
         metadata: dict[str, Any] | None = None,
-    ) -> _Answer:
+    ) -> _Answer: ...
+    def retry(
+        self,
+        coordination_id: str | CoordinationRequest,
+        work: Callable[[Transaction], _Answer] | None = None,
+        *,
+        attempts: int = 5,
+        timeout_seconds: int | None = None,
+        metadata: dict[str, Any] | None = None,
+    ) -> _Answer | CoordinationResult:
         """Call `work(tx)` in a transaction until an attempt commits, and return its result.
 
-        `work` runs in the calling thread. See `unanimity.CoordinationService.retry` for details.
+        `work` runs in the calling thread. You can also pass only a two-phase commit request. See
+        `unanimity.CoordinationService.retry` for details.
         """
+        if work is None or isinstance(coordination_id, CoordinationRequest):
+            given = (coordination_id, attempts, work, timeout_seconds, metadata)
+            repeats = _RequestRetry.wrap(RequestRetry(self._async, *given), self._loop_source)
+            while True:
+                last = self.coordinate_transaction(repeats._async.request())
+                if not repeats.continues_after(last):
+                    return last
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
         tries = _Retry.wrap(
             Retry(work, self._async, coordination_id, attempts, options), self._loop_source

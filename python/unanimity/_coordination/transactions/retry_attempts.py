@@ -45,7 +45,7 @@ ANSWER_KEY = RESULT_KEY
 # A store remembers a commit that a restored journal lacks. A new id would repeat the work.
 COMMITTED_BEFORE = "transaction.aborted.committed_before"
 # The `metadata` key that says whether an id such as `x~2` is that of a later attempt of `retry`.
-_LATER_KEY = "unanimity.later_attempt"
+LATER_KEY = "unanimity.later_attempt"
 _LATER_ID = re.compile(r"~\d+$")
 _BACKOFF_SECONDS = (0.01, 1.0)
 _LOCK_ATTEMPTS = 10
@@ -64,8 +64,8 @@ def attempt_id(coordination_id: str, number: int) -> str:
 async def is_later_attempt(service: ServiceInspection, coordination_id: str, number: int) -> bool:
     """Whether the coordination with the id of the nth attempt is one, and not another caller's."""
     later = await service._describe(attempt_id(coordination_id, number))
-    if later is None or _LATER_KEY in later.metadata:
-        return later is None or bool(later.metadata[_LATER_KEY])
+    if later is None or LATER_KEY in later.metadata:
+        return later is None or bool(later.metadata[LATER_KEY])
     # Earlier releases did not mark their attempts.
     first = await service._describe(coordination_id)
     return first is None or first.created_at <= later.created_at
@@ -191,7 +191,7 @@ class Retry(Attempts):
             is_own = await is_later_attempt(self._service, self._id, self._number)
         elif _LATER_ID.search(self._id):
             first = await self._service._describe(self._id)
-            is_own = first is None or not first.metadata.get(_LATER_KEY)
+            is_own = first is None or not first.metadata.get(LATER_KEY)
         else:
             is_own = True
         if not is_own:
@@ -210,7 +210,7 @@ class Retry(Attempts):
         transaction = super().transaction()
         if _LATER_ID.search(transaction.coordination_id):
             request = transaction._request
-            request.metadata = {**request.metadata, _LATER_KEY: self._number > 1}
+            request.metadata = {**request.metadata, LATER_KEY: self._number > 1}
         return transaction
 
     def answer_of(self, work: Callable[..., Any]) -> Any:
