@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
 _SIGNED = re.compile(rf"{_SIGNATURE}$")
+# The engine records a resolution against the decision only in the outcome's message.
+_CONTRARY = re.compile(r"resolved the coordination as (\w+): (.*)\. Check the stores", re.DOTALL)
 
 
 class Intervention(NamedTuple):
@@ -46,7 +48,14 @@ def unsigned(reason: str) -> str:
 def interventions_in(record: CoordinationRecord) -> list[Intervention]:
     """List the operator actions on a coordination, in order."""
     found: dict[Intervention, None] = {}
-    for action in record._manual_actions:
+    actions = record._manual_actions
+    if record.code == "transaction.resolved" and (
+        it := _CONTRARY.search(record.error_message or "")
+    ):
+        actions.append(
+            {"did": "resolved", "target": it[1].lower(), "why": it[2], "is_abort": False}
+        )
+    for action in actions:
         why = action["why"]
         did = action["did"] if action["target"] is None else f"{action['did']}: {action['target']}"
         signature = _SIGNED.search(why)

@@ -38,7 +38,7 @@ MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
         *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
-        *("decide_draft", "revert_draft", "change_schedule"),
+        *("decide_draft", "revert_draft", "change_schedule", "discard_held"),
     )
 )
 METHODS = _READING | _UNMASKED | MUTATING

@@ -115,6 +115,7 @@ class ServiceClient:
     resolve_call = _remote(ServiceReader.resolve_call)
     redrive = _remote(ServiceReader.redrive)
     resolve = _remote(ServiceReader.resolve)
+    discard_held = _remote(ServiceReader.discard_held)
     preview = _remote(ServiceReader.preview)
     retention = _remote(ServiceReader.retention)
     count_ended = _remote(ServiceReader.count_ended)

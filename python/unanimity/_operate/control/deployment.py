@@ -294,7 +294,10 @@ class Deployment:
         return count
 
     def resolve(self, coordination_id: str, outcome: str, reason: str) -> None:
-        """Record an operator's decision about a coordination, or about a step of a run."""
+        """Record an operator's decision about a coordination, or about a step of a run.
+
+        Unlike `CoordinationService.resolve`, only "retry" applies a change that a store holds.
+        """
         if self.is_dismissal(coordination_id, outcome):
             with self._writer() as reader:
                 reader.send(DROPPED_ID, DISMISSED_TOPIC, reason, coordination_id)
@@ -302,6 +305,8 @@ class Deployment:
         call = self._call_of(coordination_id)
         if call is None:
             with self._driver_of(coordination_id) as driver:
+                if outcome in ("commit", "abort") and hasattr(driver, "discard_held"):
+                    driver.discard_held(coordination_id)
                 driver.resolve(coordination_id, outcome, reason)
             return
         if not self.reader.dead_letters(None, coordination_id):

@@ -224,6 +224,12 @@ class ServiceReader:
         assert row is not None, "the coordination was just resolved"
         return row
 
+    def discard_held(self, id: str) -> None:
+        """Discard the changes of a commit that stores have rejected, but still hold."""
+        from ..._coordination.redelivery import discard_held
+
+        self._run_on_loop(lambda service: discard_held(service, id))
+
     def preview(self, id: str, outcome: str) -> list[str]:
         """Return what `resolve` would record, without recording it."""
         effects = self.coordinator().preview(id, outcome)

@@ -344,8 +344,11 @@ def _resolutions(record: CoordinationRecord) -> list[Markup]:
         commit, abort = "Done manually", "Give up"
     else:
         begin = "Records that you repaired the data manually, so that"
-        done = f"{begin} every store has the change. The coordination finishes as committed."
-        undone = f"{begin} no store has the change. The coordination finishes as aborted."
+        end = "Writes no data, and discards the rejected change. The coordination finishes as"
+        failed = "failed, because that was not its decision"
+        states = (failed, "aborted") if record.decision == "ABORT" else ("committed", failed)
+        done = f"{begin} every store has the change. {end} {states[0]}."
+        undone = f"{begin} no store has the change. {end} {states[1]}."
         commit, abort = "Mark as committed", "Mark as aborted"
     buttons = [resolve("commit", commit, done), resolve("abort", abort, undone, "risky")]
     if record.coordination_type is CoordinationType.TWO_PHASE_COMMIT:

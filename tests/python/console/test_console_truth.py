@@ -1,0 +1,103 @@
+"""A button does what its text says, and a page claims only what is true."""
+
+import re
+
+import pytest
+
+from operating.console_client import Outline, console
+from operating.console_service import running_service
+from unanimity import (
+    CommitResult,
+    CoordinationRequest,
+    CoordinationType,
+    MemoryStore,
+)
+from user_code.staged_folder import Folder
+from waiting import eventually
+
+
+class Picky(Folder):
+    is_strict = True
+
+    def write(self, key, value):
+        if value == "sent" and self.is_strict:
+            raise ValueError('card "Zoë" declined')
+        super().write(key, value)
+
+
+class Refusing(MemoryStore):
+    is_strict = True
+
+    async def commit_transaction(self, transaction_id):
+        if self.is_strict:
+            return CommitResult("search", "FAILED", "disk on fire")
+        return await super().commit_transaction(transaction_id)
+
+
+def request(id, *stores, kind=CoordinationType.TWO_PHASE_COMMIT):
+    put = {"type": "put", "key": id, "value": "sent"}
+    if kind.name.startswith("SAGA"):
+        put["compensation"] = {"type": "delete", "key": id}
+    level = "strong" if kind is CoordinationType.TWO_PHASE_COMMIT else "eventual"
+    operations = [{"store": store, **put} for store in stores]
+    return CoordinationRequest(id, kind, list(stores), operations, 600, level, {})
+
+
+def tear(running, id, *stores):
+    """Commit, and wait for the rejection, which may follow the answer to the caller."""
+    running.run(running.service.coordinate_transaction(request(id, *stores)))
+    eventually(lambda: any(it.coordination_id == id for it in running.run(running.service.stuck())))
+
+
+def press(ask, id, outcome):
+    done = ask("/act/resolve", {"id": id, "outcome": outcome, "reason": "by hand", "by": "Ada"})
+    assert done.status == 303, Outline(done).text
+
+
+@pytest.mark.parametrize("is_cause_gone", [True, False])
+@pytest.mark.parametrize("outcome", ["commit", "abort"])
+def test_a_mark_keeps_the_repair_and_is_listed(tmp_path, outcome, is_cause_gone):
+    journal, store = tmp_path / "j.db", Picky(str(tmp_path))
+    with running_service(journal, {"search": store}) as running, console(journal) as ask:
+        tear(running, "t", "search")
+        store.is_strict = not is_cause_gone
+        store.write("t", "repaired")
+        promised = re.findall(r"finishes as (\w+)", Outline(ask("/coordination", id="t")).text)
+        press(ask, "t", outcome)
+        assert running.run(store.get("t")) == "repaired"
+        assert running.run(store.list_prepared_transactions()) == []
+        state = running.run(running.service.describe("t")).state.value
+        assert state == promised[outcome == "abort"]
+        assert re.search("Ada.*resolved.*by hand", Outline(ask("/operators")).text)
+
+
+@pytest.mark.parametrize("outcome", ["commit", "abort"])
+def test_recovery_does_not_apply_a_marked_change(tmp_path, outcome):
+    journal, store = tmp_path / "j.db", Refusing()
+    with running_service(journal, {"search": store}) as running, console(journal) as ask:
+        tear(running, "t", "search")
+        store.is_strict = False
+        press(ask, "t", outcome)
+        assert running.run(store.list_prepared_transactions()) == []
+        running.run(running.service.recover())
+        assert running.run(store.get("t")) is None
+
+
+def test_a_mark_is_refused_while_another_store_is_being_told(tmp_path):
+    class Down(MemoryStore):
+        async def commit_transaction(self, transaction_id):
+            if search.is_strict:
+                raise ConnectionError("down")
+            return await super().commit_transaction(transaction_id)
+
+    journal, search, orders = tmp_path / "j.db", Picky(str(tmp_path)), Down()
+    stores = {"orders": orders, "search": search}
+    with running_service(journal, stores) as running, console(journal) as ask:
+        sent = running.start(running.service.coordinate_transaction(request("t", *stores)))
+        eventually(lambda: "declined" in Outline(ask("/coordination", id="t")).text)
+        refusal = ask("/act/resolve", {"id": "t", "outcome": "commit", "reason": "by hand"})
+        assert refusal.status == 409 and "still being sent" in refusal.body
+        assert running.run(search.list_prepared_transactions()) == ["t"]
+        search.is_strict = False
+        sent.result(60)
+        eventually(lambda: running.run(orders.get("t")) == "sent")
