@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::model::outcome::Acknowledgement;
-use crate::model::request::CoordinationType;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, TransientCause};
 use crate::protocol::workflow::RunInput;
 use crate::protocol::{Effect, Input};
@@ -41,7 +41,20 @@ impl Core {
     }
 }
 
+impl Entry {
+    /// Whether the closing service keeps running this saga's hops, for a caller that is waiting.
+    fn drains_hops(&self) -> bool {
+        self.has_local_hops && !self.waiters.is_empty()
+    }
+}
+
 impl EngineState {
+    /// Whether a request is a hop of a saga that is being drained.
+    pub(crate) fn is_drained_hop(&self, request: &CoordinationRequest) -> bool {
+        let saga = request.root.as_ref().and_then(|id| self.table.get(self.table.recorded(id)?));
+        !self.is_stopped && saga.is_some_and(Entry::drains_hops)
+    }
+
     /// Counts a call to a store. Returns false instead if it must not be made.
     pub(crate) fn call_starts(&mut self, core: &Core, key: SlotKey, effect: &Effect) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return false };
@@ -86,6 +99,17 @@ impl EngineState {
             self.abort_queued(core, key, "transaction.aborted.closed", message);
         }
         self.abort_lock_waits(core);
+        let has_local_hops = |entry: &&Entry| {
+            let request = entry.machine.request();
+            !request.needs_stores_here()
+                && request.stores.iter().all(|store| core.ports.store(store).is_some())
+        };
+        let sagas = self.table.entries().filter(has_local_hops);
+        for key in sagas.filter_map(|it| self.table.slot_of(it.id())).collect::<Vec<_>>() {
+            if let Some(entry) = self.table.get_mut(key) {
+                entry.has_local_hops = true;
+            }
+        }
         let is_working = self.table.entries().any(|entry| !entry.machine.is_quiet());
         if !core.is_closing.swap(true, Ordering::SeqCst) && is_working {
             core.register();
@@ -144,7 +168,7 @@ impl EngineState {
                 && !entry.machine.awaits_response()
                 && entry.pending_record.is_none();
             // A choreographed saga continues in other processes.
-            let continues_elsewhere = !request.needs_stores_here();
+            let continues_elsewhere = !request.needs_stores_here() && !entry.drains_hops();
             let needs_help =
                 entry.machine.is_parked() || entry.machine.is_held() || entry.is_foreign;
             !needs_help && !continues_elsewhere && !is_delivering_events

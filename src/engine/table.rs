@@ -116,6 +116,8 @@ pub(crate) struct Entry {
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
     /// permit.
     pub(crate) is_nested: bool,
+    /// Whether it is a choreographed saga whose stores are all in this closing service.
+    pub(crate) has_local_hops: bool,
     /// The number of calls to stores that are in flight.
     pub(crate) calls: u32,
     pub(crate) gathered: Gathered,
@@ -162,6 +164,7 @@ impl Entry {
             permit: Permit::None,
             is_begun: false,
             is_commit_unsent: false,
+            has_local_hops: false,
             stepped_at: Timestamp::PAST,
             timer: None,
         }

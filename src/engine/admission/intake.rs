@@ -164,7 +164,7 @@ impl Core {
 impl EngineState {
     pub(crate) fn submit(&mut self, core: &Core, submission: Submission) {
         // The steps that are being drained may still use the service.
-        if self.is_closing && !submission.is_nested {
+        if self.is_closing && !submission.is_nested && !self.is_drained_hop(&submission.request) {
             return submission.waiter.send(Err(EngineError::Closed));
         }
         match self.table.lookup(&submission.request.id) {

@@ -16,9 +16,11 @@ from ledger import Ledger, request
 from programs.guarantee_work import resources
 from servers.server_places import free_port, free_ports
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
     CoordinationType,
     Participant,
+    Permanent,
     RaftConsensusService,
     Saga,
     ZooKeeperLockManager,
@@ -67,6 +69,33 @@ async def test_a_service_that_has_not_started_keeps_its_store():
     async with second:
         await second.coordinate_transaction(request("t", "a"))
     assert store.commits_at_close == [1]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(
+    "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
+)
+async def test_close_lets_a_saga_run_its_remaining_steps(kind, fails, make_service):
+    shop, called, is_closing = Participant("shop"), [], asyncio.Event()
+
+    @shop.operation("do")
+    async def do(request):
+        called.append(request.operation["name"])
+        await is_closing.wait()
+        if fails and called[-1] == "c":
+            raise Permanent("sold out")
+
+    service, undo = make_service({"shop": shop}), {"type": "do", "name": "undo"}
+    steps = [{"store": "shop", "type": "do", "name": it, "compensation": undo} for it in "abc"]
+    saga = CoordinationRequest("order", kind, ["shop"], steps)
+    call = asyncio.ensure_future(service.coordinate_transaction(saga))
+    await until(lambda: called)
+    closed = asyncio.ensure_future(service.close(PATIENCE))
+    await until(lambda: service._closed)
+    is_closing.set()
+    await closed
+    assert (await call).success is not fails
+    assert called == ["a", "b", "c", *["undo", "undo"] * fails]
 
 
 async def test_the_file_has_the_records_of_a_closed_service_while_another_is_open(tmp_path):
