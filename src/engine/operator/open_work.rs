@@ -88,6 +88,12 @@ fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause
     view.decision.map(|_| Cause::Undelivered)
 }
 
+/// When its decision was proposed, so that the time for locks and steps does not count.
+fn waits_since(entry: &Entry) -> Timestamp {
+    let begun = entry.recorded_at.or(entry.pending_record.filter(|it| it.is_begin).map(|it| it.at));
+    entry.decided_at.or(begun).unwrap_or(entry.machine.began_at())
+}
+
 fn backlog(mut open: Vec<(Timestamp, &CoordinationId)>, now: Timestamp) -> Backlog {
     open.sort_unstable_by_key(|(began_at, _)| *began_at);
     Backlog {
@@ -98,15 +104,15 @@ fn backlog(mut open: Vec<(Timestamp, &CoordinationId)>, now: Timestamp) -> Backl
 }
 
 impl EngineState {
-    /// Lists parked coordinations, and others that were accepted more than `age` ago.
+    /// Lists parked coordinations, and others that began to be decided more than `age` ago.
     pub(crate) fn open_work(&self, core: &Core, age: Duration) -> OpenWork {
         let now = core.clock.now();
         let mut open = [Vec::new(), Vec::new(), Vec::new()];
         let mut views_left = VIEWS_MAX;
         for entry in self.table.entries() {
-            let began_at = entry.machine.began_at();
-            if let Some(cause) = cause_of(entry, now.since(began_at) >= age, &mut views_left) {
-                open[cause as usize].push((began_at, entry.id()));
+            let since = waits_since(entry);
+            if let Some(cause) = cause_of(entry, now.since(since) >= age, &mut views_left) {
+                open[cause as usize].push((since, entry.id()));
             }
         }
         let [in_doubt, undelivered, parked] = open.map(|open| backlog(open, now));

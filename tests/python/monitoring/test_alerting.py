@@ -10,6 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -148,6 +149,26 @@ def test_an_in_doubt_alert_fires_and_resolves(make_service: Make) -> None:
             await heard.hear("in_doubt", "resolved")
 
     asyncio.run(scenario())
+
+
+async def test_a_wait_for_a_lock_is_no_time_in_doubt(make_service: Make) -> None:
+    heard, agreement, threshold = Heard(), Agreement(), 0.4
+    agreement.hang, now = asyncio.Event(), asyncio.get_running_loop().time
+    options = {"consensus_service": agreement, "alerting_service": heard}
+    config = alerts(in_doubt_age_threshold_seconds=threshold)
+    async with make_service({"left": Ledger("left")}, config=config, **options) as service:
+        async with service.lock("left"):
+            submitted = service.coordinate_transaction(
+                request("t1", "left", consistency_level="strong")
+            )
+            # A task of its own context cannot borrow the block's lock.
+            task, began = Context().run(asyncio.ensure_future, submitted), now()
+            await until(lambda: now() > began + threshold)
+            released = now()
+        await heard.hear("in_doubt", "firing")
+        waited = now() - released
+        agreement.hang.set()
+        assert (await task).success and waited >= threshold
 
 
 def test_an_undelivered_alert_fires_and_resolves(make_service: Make) -> None:
