@@ -4,6 +4,7 @@
 //! round would delete the records of a new request with that id.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::base::reply::answer_of;
 use crate::locks::{
@@ -15,6 +16,8 @@ use crate::participants::ParticipantError;
 use crate::engine::core::Core;
 use crate::engine::error::EngineError;
 use crate::engine::locks::locking::release_grants;
+
+const CALLER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The exclusive locks for the retention of a service's stores. Dropping it releases them.
 pub(super) struct Turn(Option<(Arc<dyn LockManager>, RequesterId, Vec<Grant>)>);
@@ -36,7 +39,7 @@ impl Turn {
                 .expect("the name is valid"),
             mode: LockMode::Exclusive,
             requester: requester.clone(),
-            timeout: has_caller.then_some(core.ports.options.lock_wait_max),
+            timeout: has_caller.then_some(CALLER_WAIT_MAX),
             lease: None,
             working_since: None,
             is_protected: false,

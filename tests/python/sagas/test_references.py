@@ -146,7 +146,8 @@ async def test_a_saga_in_an_outbox_runs_as_it_was_written(make_service, tmp_path
             connection.execute("BEGIN IMMEDIATE")
             await rows.outbox(connection, request := request_of(SAGA, FIRST, put(ID)))
             if is_old:
-                connection.execute("UPDATE unanimity_outbox SET metadata = '{}'")
+                older = "metadata = '{}', written_at = '2020-01-01 00:00:00'"
+                connection.execute(f"UPDATE unanimity_outbox SET {older}")
             connection.commit()
         assert await service.wait_for(request.coordination_id)
     assert store.values == {"k": ID if is_old else 7}

@@ -153,12 +153,12 @@ def test_postgres_still_converts_values_for_text(
 async def test_postgres_orders_a_number_as_psycopg_does_and_never_as_text(route, request):
     database = Database("postgres", request)
     database.sql(
-        "CREATE TABLE t AS SELECT 9 AS n, 9::real AS r, '9'::varchar AS label, "
+        "CREATE TABLE t AS SELECT 9 AS n, 16777216::real AS r, '9'::varchar AS label, "
         """'{"n": 9}'::jsonb AS doc, false AS found"""
     )
     shapes = ["{} > ?", "? <= {}", "{} > (?)", "{} BETWEEN ? AND ?", "greatest({}, ?) = ?"]
     subjects = ["n", "r", "label", "doc->>'n'", "(doc->>'n')::int"]
-    cases = itertools.product(shapes, subjects, [30, 2**40, 30.5, Decimal(30)])
+    cases = itertools.product(shapes, subjects, [30, 2**24 + 1, 2**40, 30.5, Decimal(30)])
     async with database.served() as served:
         for shape, subject, value in cases:
             condition, values = shape.format(subject), [value] * shape.count("?")

@@ -247,18 +247,6 @@ impl Dialect for MySql {
         Ok(Xids::new(cluster, name, &database))
     }
 
-    /// Asks for the connection's id, because after a failover the known one may be another client's.
-    /// Returns whether the server has responded.
-    async fn kill_holder(conn: &mut mysql_async::Conn, what: &str, name: &str) -> bool {
-        let Ok(id) = text::value(conn, &format!("SELECT IS_USED_LOCK('{name}')")).await else {
-            return false;
-        };
-        match id.and_then(|it| it.parse().ok()) {
-            Some(id) => text::kill(conn, what, id).await.is_ok(),
-            None => true,
-        }
-    }
-
     async fn fetch(
         lease: &mut Lease,
         text: &str,

@@ -22,6 +22,9 @@ use crate::participants::sql::placeholders::{Placeholder, Syntax, Usage, placeho
 use super::descriptions::Description;
 use super::values::{UNSPECIFIED, base};
 
+/// Every integer up to this one is a `real`.
+const REAL_EXACT_MAX: u64 = 1 << 24;
+
 /// A description with declared types, or `None` if a row of values uses the inferred ones.
 pub(super) type Declared = Option<Arc<Description>>;
 
@@ -32,7 +35,8 @@ enum Need {
     Any,
     Inferred,
     Own(Type),
-    /// A number that would otherwise be ordered as text. The server's rejection is final.
+    /// A number that would otherwise be ordered as text, or rounded. The server's rejection is
+    /// final.
     Number(Type),
 }
 
@@ -157,7 +161,10 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
             && let Some(own) = own_type(&row[*index])
         {
             let inferred = base(&inferred.parameters[*index]);
-            if *is_ordered && is_number(&own) && is_text(inferred) {
+            // `guess` declares this too, and both must give the same result.
+            let is_rounded = *inferred == Type::FLOAT4
+                && row[*index].as_int().is_some_and(|it| it.unsigned_abs() > REAL_EXACT_MAX);
+            if *is_ordered && is_number(&own) && (is_text(inferred) || is_rounded) {
                 *need = Need::Number(own);
             } else if is_needed(&own, inferred, *usage) || is_mixed(&own, inferred, *usage) {
                 *need = Need::Own(own);
