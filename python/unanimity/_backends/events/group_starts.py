@@ -9,8 +9,9 @@ import asyncio
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from time import monotonic
+
+from ..._base.contexts import contextmanager
 
 _QUIET_SECONDS = 0.25
 
