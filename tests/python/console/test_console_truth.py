@@ -11,6 +11,8 @@ from unanimity import (
     CoordinationRequest,
     CoordinationType,
     MemoryStore,
+    Participant,
+    PrepareResult,
 )
 from user_code.staged_folder import Folder
 from waiting import eventually
@@ -101,3 +103,82 @@ def test_a_mark_is_refused_while_another_store_is_being_told(tmp_path):
         search.is_strict = False
         sent.result(60)
         eventually(lambda: running.run(orders.get("t")) == "sent")
+
+
+def headline(ask, path="/", **query):
+    return re.search("<h1>(.*?)</h1>", ask(path, **query).body)[1]
+
+
+@pytest.mark.parametrize(
+    "kind", ["SAGA_ORCHESTRATION", "SAGA_CHOREOGRAPHY", "EVENTUAL_CONSISTENCY"]
+)
+def test_a_failing_retry_is_not_progress(tmp_path, kind):
+    journal, mail, is_up = tmp_path / "j.db", Participant("mail"), False
+    calls = []
+
+    @mail.operation("put")
+    async def put(request):
+        calls.append(request)
+        if not is_up:
+            raise ConnectionError("the provider is down")
+
+    put.compensation(lambda request: None)
+    sent = request("t", "mail", kind=CoordinationType[kind])
+    sent.operations[0]["max_retries"] = 1_000
+    with running_service(journal, {"mail": mail}) as running, console(journal) as ask:
+        result = running.start(running.service.coordinate_transaction(sent))
+        found = []
+        for attempts in (2, 4):
+            eventually(lambda attempts=attempts: len(calls) > attempts)
+            found += running.run(running.service.stuck(after_seconds=0))
+        lanes = running.run(running.service.describe("t")).timeline().lanes
+        page = ask("/coordination", id="t").body
+        is_up = True
+        result.result(60)
+    assert found[0].since == found[1].since and "the provider is down" in found[1].why
+    assert "execute" not in {span.phase for lane in lanes.lanes for span in lane.spans}
+    assert ("/act/abort" in page) == (kind == "SAGA_ORCHESTRATION")
+
+
+@pytest.mark.parametrize("error", [KeyError, ConnectionRefusedError])
+def test_a_store_whose_prepare_raises_is_failing(tmp_path, error):
+    class Broken(MemoryStore):
+        async def prepare_transaction(self, request):
+            raise error("no")
+
+    journal, stores = tmp_path / "j.db", {"orders": MemoryStore(), "payments": Broken()}
+    with running_service(journal, stores) as running, console(journal) as ask:
+        for id in "abcd":
+            running.run(running.service.coordinate_transaction(request(id, *stores)))
+        eventually(lambda: "payments is failing" in headline(ask))
+        assert "no store" not in Outline(ask("/")).text
+
+
+def test_only_the_store_that_rejected_is_named_and_its_message_is_found(tmp_path):
+    journal, stores = tmp_path / "j.db", {"orders": MemoryStore(), "search": Picky(str(tmp_path))}
+    with running_service(journal, stores) as running, console(journal) as ask:
+        tear(running, "torn", *stores)
+        [stuck] = running.run(running.service.stuck())
+        assert stuck.cause == "search rejected the decision"
+        assert "1 found" in ask("/coordinations", q='card "Zoë" declined').body
+        assert headline(ask, "/stuck", kind="parked", cause="one that is gone") == "1 stuck"
+
+
+def test_all_is_not_well_without_a_service(tmp_path):
+    journal = tmp_path / "j.db"
+    with running_service(journal, {"orders": MemoryStore()}), console(journal) as ask:
+        assert headline(ask) == "Everything is running normally"
+    with console(journal) as ask:
+        assert headline(ask) == "No service is running"
+
+
+def test_all_is_not_well_while_every_request_fails(tmp_path):
+    class Full(MemoryStore):
+        async def prepare_transaction(self, request):
+            return PrepareResult("full", "ABORT", "no room")
+
+    journal, stores = tmp_path / "j.db", {name: Full() for name in "abc"}
+    with running_service(journal, stores) as running, console(journal) as ask:
+        for name in stores:
+            running.run(running.service.coordinate_transaction(request(name, name)))
+        eventually(lambda: headline(ask) == "The latest coordinations failed")

@@ -16,6 +16,7 @@ from ..._base.formatting import count_of, duration
 from ..._base.module_names import keep_module_name
 from ..._views.model import Lane, Lanes, Span, Table, View
 from ..._views.viewed import Drawn
+from .operators import is_retry_note
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord, StoreRecord
@@ -188,6 +189,7 @@ def _lane_of_store(store: StoreRecord, record: CoordinationRecord) -> Lane:
 def _lane_of_steps(store: str, steps: list[StepRecord], record: CoordinationRecord) -> Lane:
     spans: list[Span] = []
     for step in steps:
+        is_failing = bool(step.note) and not is_retry_note(step)
         if step.started_at is not None:
             tries = f", {step.attempts} attempts" if step.attempts > 1 else ""
             # A failed step may have no end time; the end of its coordination is an upper bound.
@@ -196,7 +198,9 @@ def _lane_of_steps(store: str, steps: list[StepRecord], record: CoordinationReco
             has_failed = step.state == "failed" or (
                 is_parked and step.compensation_started_at is None
             )
-            phase = "fail" if has_failed else "execute"
+            phase = (
+                "fail" if has_failed or (is_failing and step.state == "executing") else "execute"
+            )
             spans.append(Span(phase, step.started_at, end, f"{step.operation_id}{tries}"))
         if step.compensation_started_at is not None:
             end = step.compensated_at or record.completed_at

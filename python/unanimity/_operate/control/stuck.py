@@ -583,10 +583,11 @@ def _classify(
                 f"fix the cause, then run `{retry}`; or repair the data in the store manually and "
                 "run the same command with 'commit' or 'abort' instead of 'retry'"
             )
-        refused = (
-            ", ".join(it.store for it in record.stores or () if not it.acknowledged_at) or stores
+        # The journal has no responses of an open commit, but its message names the store.
+        refused = [it for it in record.participating_stores if f"but store '{it}'" in word]
+        return stuck(
+            "operator", word, step, f"{', '.join(refused) or 'a store'} rejected the decision"
         )
-        return stuck("operator", word, step, f"{refused} rejected the decision")
     run, is_old = record._run, now - record.created_at > timedelta(seconds=after_seconds)
     if (
         run is not None
@@ -634,8 +635,13 @@ def _classify(
     if is_run:
         # A run may legitimately wait for a timer, a message or its steps.
         return None
-    is_stalled = now - record.updated_at > timedelta(seconds=after_seconds)
     retried = [step for step in record.steps or () if step.state in _RETRIED]
+    failing = next((step for step in retried if step.note and not is_retry_note(step)), None)
+    # Each attempt updates the record, but one that fails is not progress.
+    began = failing and (failing.compensation_started_at or failing.started_at)
+    since = min(record.updated_at, began or record.updated_at)
+    stuck = partial(_entry, record.coordination_id, shown, since)
+    is_stalled = now - since > timedelta(seconds=after_seconds)
     if not is_stalled and any(map(is_retry_note, retried)):
         # An operator has just retried it, typically after its timeout had passed.
         return None
@@ -648,7 +654,6 @@ def _classify(
     if state is not None:
         why = f"{state.what}: {state.why}"
         return stuck("waiting", why, state.next_step, state.what, state.store)
-    failing = next((step for step in retried if step.note and not is_retry_note(step)), None)
     if failing is not None:
         tries = failing.compensation_attempts or failing.attempts
         verb = "undo" if failing.compensation_attempts else "do"

@@ -34,6 +34,7 @@ WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 SELECTED = "run:"
 """Precedes the id of a run in the name of its checkbox."""
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
+_NEVER_ABORTED = (CoordinationType.SAGA_CHOREOGRAPHY, CoordinationType.EVENTUAL_CONSISTENCY)
 _BUTTONS = {CANCEL_TOPIC: "Cancel run", RETRY_TOPIC: "Retry run"}
 
 
@@ -317,6 +318,8 @@ def for_record(record: CoordinationRecord) -> list[Markup]:
     if record.completed_at is None and record.state is TransactionState.FAILED:
         return _resolutions(record)
     if record.completed_at is not None or record.decision is not None:
+        return []
+    if record.coordination_type in _NEVER_ABORTED:
         return []
     explanation = "Undoes the changes made so far in every store."
     return [action("Abort", explanation, "abort", "risky", id=record.coordination_id)]

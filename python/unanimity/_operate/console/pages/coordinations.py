@@ -266,7 +266,9 @@ def _has(row: dict[str, Any], text: str) -> bool:
     parts = (row["coordination_id"], row["error_message"], row["operations"], row["metadata"])
     # The error of an open run is only in the run's own row.
     of_run = [row["run"]["message"]] if row.get("run", {}).get("message") else []
-    return text.casefold() in as_json([*parts, *of_run]).casefold()
+    document = as_json([*parts, *of_run]).casefold()
+    # JSON escapes the quotes and backslashes of a message.
+    return any(it.casefold() in document for it in (text, as_json(text)[1:-1]))
 
 
 def _parse_cursor(given: str) -> tuple[int | None, int]:

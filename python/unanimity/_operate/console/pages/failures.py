@@ -150,6 +150,9 @@ def failing_store(record: CoordinationRecord) -> tuple[str | None, str]:
     for step, operation in zip(record.steps, record.operations, strict=False):
         if step.state in ("failed", "parked"):
             return str(operation["store"]), step.note or message
+    for one in record.stores:
+        if one.vote == "UNKNOWN":
+            return one.store, one.note or message
     # Otherwise blame a store that was asked to prepare but did not vote.
     silent = (one for one in record.stores if one.prepare_asked_at and one.voted_at is None)
     return next((one.store for one in silent), None), message

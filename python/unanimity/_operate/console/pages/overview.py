@@ -51,6 +51,8 @@ _SAMPLE = 500
 # The overview refreshes constantly, so it reads a smaller sample.
 _OVERVIEW_SAMPLE = 200
 _NAMES_MAX = 3
+# After this many failures in a row, all is not well, whatever has caused them.
+_IN_A_ROW = 3
 _FAILURES_MAX = 1_000
 _HOURS = 24
 _CAUSES_MAX = 8
@@ -176,6 +178,11 @@ def overview(context: PageContext, frame: Frame) -> Response:
     ]
     problems = [*failed_runs.headline(), *_problems(alarming, locks, context)]
     title = _headline([*alerts], problems)
+    if not (title or services or context.source.service_processes()):
+        title = "No service is running"
+    ended = [it.state.value for it in _without_runs(sample) if it.completed_at][:_IN_A_ROW]
+    if not title and failures and len(ended) == _IN_A_ROW and "committed" not in ended:
+        title = "The latest coordinations failed"
     # Each part keeps its position, so that a refresh does not disturb an open form.
     content = [tag("div", it, data_id=index, class_="part") for index, it in enumerate(parts)]
     return page(frame, "/", title or failed_runs.headline_without_problems(), content)
@@ -269,7 +276,9 @@ def stuck(context: PageContext, frame: Frame) -> Response:
     """Show all stuck coordinations with their next steps, or only those with a given cause."""
     open_work, query = context.open_work, context.query
     kind, cause = query.get("kind", ""), query.get("cause", "")
-    found = open_work.of_cause(kind, cause) if cause else open_work.stuck
+    if not (found := open_work.of_cause(kind, cause) if cause else []):
+        # The chosen cause may have been fixed, while others remain.
+        found, kind, cause = open_work.stuck, "", ""
     begin = int(query["from"]) if query.get("from", "").isdecimal() else 0
     cases = [open_work.case(one) for one in found[begin : begin + _STUCK_ROWS]]
     title = "Nothing is stuck" if not found else f"{open_work.shown(len(found))} stuck"
