@@ -553,6 +553,7 @@ impl Coordinator {
     }
 
     /// Reports a rejected request, and completes the future with its result.
+    #[expect(clippy::too_many_arguments, reason = "two are implicit in Python")]
     fn reject(
         &self,
         py: Python<'_>,
