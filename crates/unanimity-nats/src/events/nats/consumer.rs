@@ -108,10 +108,20 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
     let mut connected = member.server.connected.clone();
     let mut delays = BACKOFF;
     let (mut has_begun, mut turns) = (member.has_begun.subscribe(), member.turns(pull.source));
-    tokio::select! {
+    let begin = async {
+        if *has_begun.borrow() {
+            return None;
+        }
+        drop(has_begun.wait_for(|has_begun| *has_begun).await);
+        // The server does not respond to a request for a consumer that was deleted meanwhile.
+        let (config, progress) = (pull.config.clone(), Arc::clone(&pull.progress));
+        open(Arc::clone(&member.server), pull.source, config, progress).await.ok()
+    };
+    let opened = tokio::select! {
         _ = stopped.wait_for(|stopped| *stopped) => return,
-        _ = has_begun.wait_for(|has_begun| *has_begun) => {}
-    }
+        opened = begin => opened,
+    };
+    pull = opened.unwrap_or(pull);
     loop {
         connected.mark_unchanged();
         let fetched = tokio::select! {

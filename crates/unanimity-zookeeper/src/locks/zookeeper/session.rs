@@ -316,7 +316,8 @@ pub(super) fn describe(error: &Error) -> String {
         }
         Error::NoHosts => {
             "no server can be reached; check the address and that the server is running; for a \
-             TLS port, prefix the address with tls://"
+             TLS port, prefix the address with tls://; a server also closes new connections from \
+             a machine that has reached its maxClientCnxns"
                 .to_owned()
         }
         other => other.to_string(),
