@@ -22,23 +22,23 @@ use crate::protocol::{Effect, Input, RouteEnd};
 use super::admission::key_queues::KeyOrder;
 use super::admission::permits::Permits;
 use super::core::{Core, Message, can_block};
+use super::departure::Exit;
 use super::error::{EngineError, EngineReply};
-use super::locks::blocks::HeldBack;
+use super::locks::blocks::DelayedBegins;
 use super::locks::locking::FirstStarts;
 use super::locks::orphaned_locks::LeftBehind;
+use super::progress::{Hold, Link, PendingRecord, Standing};
 use super::projections::ProjectionWaits;
 use super::recovery::followers::Followers;
-use super::recovery::handover::{Handover, OwnerReads};
+use super::recovery::handover::{Offers, OwnerReads};
 use super::recovery::orphans::Orphans;
 use super::recovery::reports::Reports;
 use super::retention::{MarkerCleanup, Markers};
 use super::stepping_aside::Aside;
 use super::stores::outages::Outages;
 use super::stores::whole_reads::EndedHere;
-use super::table::{Entry, PendingRecord, SlotKey, Table};
-use super::visibility::Standing;
+use super::table::{SlotKey, Table};
 use super::workflows::messages::Senders;
-use super::workflows::outgoing::Link;
 use super::workflows::step_outages::StepOutages;
 
 /// The state protected by the core's lock.
@@ -77,8 +77,8 @@ pub(crate) struct EngineState {
     /// Adopted coordinations whose id is still in the table.
     pub(crate) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
     pub(crate) left_behind: LeftBehind,
-    pub(crate) held_back: HeldBack,
-    pub(crate) handover: Handover,
+    pub(crate) delayed_begins: DelayedBegins,
+    pub(crate) offers: Offers,
     pub(crate) aside: Aside,
     pub(crate) owner_reads: OwnerReads,
     pub(crate) ended_here: EndedHere,
@@ -207,40 +207,21 @@ impl EngineState {
             let deadline = deadline.max(core.clock.now());
             entry.in_doubt_at = Some(deadline + core.ports.options.confirm_wait);
         }
-        if entry.pending_effects.is_empty() {
-            // Reuse the vector's buffer.
-            entry.pending_effects = effects.into();
-        } else {
-            entry.pending_effects.extend(effects);
-        }
-        if entry.gathered.is_releasing {
+        entry.progress.add_effects(effects);
+        if entry.progress.has_hold(Hold::GatheringResults) {
             return;
         }
-        if entry.pending_record.is_none() {
-            self.pump(core, key);
-        }
+        self.pump(core, key);
         let deadline = self.table.get_mut(key).and_then(|entry| entry.deadline());
         self.table.set_timer(key, deadline);
         self.reports.update(&self.table, key);
     }
 
-    /// Executes effects up to the next record that must be waited for.
+    /// Executes effects until there is a record or a hold to wait for.
     pub(crate) fn pump(&mut self, core: &Core, key: SlotKey) {
-        while let Some(entry) = self.table.get_mut(key) {
-            if let Some(link) = entry.chain.pop_front() {
-                match link {
-                    Link::Effect(effect) => self.execute_effect(core, key, effect),
-                    Link::Messages(sending) => sending.release(core),
-                    Link::Record(record) => {
-                        entry.pending_record = Some(record);
-                        return;
-                    }
-                }
-                continue;
-            }
-            let Some(effect) = entry.pending_effects.pop_front() else {
-                // Free the buffer, because thousands of entries may be idle for a long time.
-                (entry.pending_effects, entry.chain) = Default::default();
+        while let Some(entry) = self.table.get_mut(key).filter(|it| !it.progress.is_waiting()) {
+            let Some(link) = entry.progress.next_link() else {
+                entry.progress.clear_effects();
                 entry.respond_to_repeats(core);
                 entry.confirm_commands(core);
                 entry.respond_if_parked(core);
@@ -250,11 +231,11 @@ impl EngineState {
                 }
                 return;
             };
-            match effect {
-                Effect::Record { record, durability } if self.held_back.delays(entry, &record) => {
-                    return self.hold_back(core, key, record, durability);
-                }
-                Effect::Record { record, durability } => {
+            match link {
+                Link::Effect(Effect::Record { record, durability }) => {
+                    if self.delayed_begins.delays(entry, &record) {
+                        return self.delay_begin(core, key, record, durability);
+                    }
                     if let Some(lock_id) = entry.lost_read_lock(core, &record) {
                         let problem = format!("the lock {lock_id} of its block was lost");
                         return self.block_lost(core, key, &problem);
@@ -263,7 +244,9 @@ impl EngineState {
                         return self.extend_chain(core, key);
                     }
                 }
-                other => self.execute_effect(core, key, other),
+                Link::Effect(other) => self.execute_effect(core, key, other),
+                Link::Messages(sending) => sending.release(core),
+                Link::Record(record) => entry.progress.await_record(record),
             }
         }
     }
@@ -284,7 +267,7 @@ impl EngineState {
             }
             if let Some(ticket) = &entry.locks.ticket {
                 entry.origin.record_in(Arc::make_mut(request), &ticket.id);
-            } else if entry.standing == Standing::Beginning && !entry.locks.was_held_back {
+            } else if entry.progress.standing() == Standing::Beginning && !entry.locks.was_delayed {
                 // The record has waited for the run's first call.
                 at = entry.machine.began_at();
             }
@@ -305,14 +288,14 @@ impl EngineState {
         let is_end = matches!(record, Record::End { .. });
         let is_begin = matches!(record, Record::Begin { .. });
         if is_begin {
-            entry.standing = Standing::Beginning;
+            entry.progress.set_standing(Standing::Beginning);
         }
         let id = entry.id().clone();
         let epoch = entry.machine.epoch();
         let waits = durability != Durability::Lazy;
         entry.decided_at = entry.decided_at.or(decision.map(|_| at));
         if waits {
-            entry.pending_record = Some(PendingRecord {
+            entry.progress.await_record(PendingRecord {
                 durability,
                 is_begin,
                 is_end,
@@ -386,7 +369,7 @@ impl EngineState {
                 }
                 self.answer(core, key, &outcome, true);
             }
-            Effect::Close => self.closed(core, key),
+            Effect::Close => self.leave(core, key, Exit::Finished),
             Effect::Record { .. } => unreachable!("`pump` handles records"),
         }
     }
@@ -415,47 +398,17 @@ impl EngineState {
         self.release_permit(core, key);
     }
 
-    fn closed(&mut self, core: &Core, key: SlotKey) {
-        self.release_guards(core, key);
-        self.release_permit(core, key);
-        if let Some(entry) = self.table.get_mut(key) {
-            // A command's record may have finished the coordination.
-            entry.confirm_commands(core);
-        }
-        self.remove(core, key);
-        self.reports.update(&self.table, key);
-        self.close_when_idle();
-    }
-
-    /// Removes a coordination from the table and from all queues. Resumes any coordination that has
-    /// since been adopted under the same id, and requeues the tasks that were waiting for it.
-    pub(crate) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
-        let mut entry = self.table.remove(key)?;
-        entry.abandon_ticket(core);
-        entry.end_step_locks(core);
-        self.outages.forget(key);
-        self.step_outages.forget(key);
-        core.release_run(key, &entry);
-        self.vacate_all(core, key);
-        core.observe_end(&entry);
-        self.key_order.release(core, key, &entry);
-        self.resume_adopted(core, entry.id());
-        entry.repeat_commands(core);
-        entry.release_postponed(core);
-        Some(entry)
-    }
-
     fn journal_answered(&mut self, core: &Core, key: SlotKey, answer: Answer) {
-        let Some(answer) = self.aside.paused.filter(key, answer) else { return };
-        let is_beginning = |entry: &Entry| entry.standing == Standing::Beginning;
-        if matches!(answer, Answer::Recorded) && self.table.get(key).is_some_and(is_beginning) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let Some(answer) = entry.progress.unless_held(answer) else { return };
+        if matches!(answer, Answer::Recorded) && entry.progress.standing() == Standing::Beginning {
             // The record is still pending, so no store has been called.
             self.check_locks_after_begin(core, key);
         }
-        let Some(entry) = self.table.get_mut(key) else { return };
         // The chain of a skipped record was dropped with the rejection of an earlier one.
-        let is_expected = |_: &mut PendingRecord| !matches!(answer, Answer::Skipped);
-        let Some(record) = entry.pending_record.take_if(is_expected) else { return };
+        let entry = self.table.get_mut(key).filter(|_| !matches!(answer, Answer::Skipped));
+        let Some(entry) = entry else { return };
+        let Some(record) = entry.progress.take_record() else { return };
         core.observe_record(entry, &record, &answer);
         if !matches!(answer, Answer::Unconfirmed(_)) {
             entry
@@ -468,14 +421,14 @@ impl EngineState {
         }
         match answer {
             Answer::Decided(existing) if record.decision != Some(existing) => {
-                entry.pending_effects.clear();
+                entry.progress.clear_effects();
                 entry.in_doubt_at = None;
                 self.step(core, key, Input::Overruled(existing));
             }
             Answer::Recorded if record.is_handover => self.handed_over(core, key),
             Answer::Recorded | Answer::Appended { .. } | Answer::Decided(_) => {
                 entry.is_commit_unsent |= record.is_begin;
-                entry.standing = Standing::Recorded;
+                entry.progress.set_standing(Standing::Recorded);
                 if record.durability.is_on_disk() {
                     self.marker_cleanup.durable(core, record.sequence);
                 }
@@ -483,8 +436,7 @@ impl EngineState {
                 self.reports.update(&self.table, key);
             }
             Answer::Outdated | Answer::Closed | Answer::Skipped => {
-                entry.chain.clear();
-                entry.pending_effects.clear();
+                entry.progress.clear_effects();
                 self.step(core, key, Input::Run(RunInput::Outdated));
             }
             Answer::Exists(stored) if is_ticket(&stored.request.id) => {
@@ -499,16 +451,22 @@ impl EngineState {
                 );
                 self.begin_refused(core, key, "request.erased", message);
             }
-            Answer::Exists(stored) => self.begin_exists(core, key, &stored),
+            Answer::Exists(stored) => self.leave(core, key, Exit::Repeated(&stored)),
             Answer::VersionMismatch { stream, expected, actual } => {
-                entry.pending_effects.clear();
+                entry.progress.clear_effects();
                 self.step(core, key, Input::VersionRefused { stream, expected, actual });
             }
-            Answer::Failed(error) if record.is_begin => self.begin_failed(core, key, &error),
-            Answer::Failed(error) | Answer::Unconfirmed(error) => {
-                self.abandoned(core, key, &error);
+            Answer::Failed(error) if record.is_begin => {
+                let message = format!("not started: {error}");
+                self.begin_refused(core, key, "request.journal_unavailable", message);
             }
-            Answer::Deposed if record.is_begin => self.run_taken_over(core, key),
+            Answer::Failed(error) | Answer::Unconfirmed(error) => {
+                self.leave(core, key, Exit::Abandoned(&error));
+            }
+            Answer::Deposed if record.is_begin => {
+                let message = "not started: another process has taken over its workflow run";
+                self.begin_refused(core, key, "journal.deposed", message.to_owned());
+            }
             Answer::Deposed => self.deposed(core, key),
         }
     }

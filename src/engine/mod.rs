@@ -2,8 +2,8 @@
 //!
 //! This is layer 3, above the ports. It makes no protocol decisions.
 //! [`Coordinator`] is the public handle. `core` contains the inbox, and `drive` steps the state
-//! machines in `table` and executes their effects. `visibility` defines what may be reported to
-//! callers about an entry.
+//! machines in `table` and executes their effects. `progress` says whether an entry may proceed,
+//! `departure` how it leaves, and `visibility` what may be reported to callers about it.
 //!
 //! Each folder adds one role to the engine, and its header says which. The folders are groups, not
 //! layers: all of them extend the same state. `background` runs the timer and the maintenance task,
@@ -23,6 +23,7 @@ mod background;
 mod choreography;
 mod clock;
 mod core;
+mod departure;
 mod drive;
 mod error;
 pub mod known;
@@ -32,6 +33,7 @@ pub mod operator;
 mod options;
 #[doc(hidden)]
 pub mod planted;
+mod progress;
 mod projections;
 mod recovery;
 mod retention;

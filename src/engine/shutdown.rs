@@ -20,6 +20,7 @@ use crate::protocol::{Effect, Input};
 
 use super::Coordinator;
 use super::core::{Core, Message};
+use super::departure::Handover;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
 use super::table::{Entry, SlotKey};
@@ -59,14 +60,14 @@ impl EngineState {
     pub(crate) fn call_starts(&mut self, core: &Core, key: SlotKey, effect: &Effect) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return false };
         if !core.gives_up(entry) {
-            entry.calls += 1;
+            entry.progress.call_started();
             return true;
         }
         if let Effect::Execute { step, work, attempt, .. } = *effect {
             // Its intent is on disk, so the next process would assume that it may have run.
             let message = "not called, because the service was closed".to_owned();
             let answer = StepAnswer::Transient { message, cause: TransientCause::Paused };
-            entry.calls += 1;
+            entry.progress.call_started();
             core.post_input(key, Input::StepAnswered { step, work, attempt, answer });
         }
         false
@@ -86,7 +87,7 @@ impl EngineState {
             _ => return true,
         };
         let Some(entry) = self.table.get_mut(key) else { return true };
-        entry.calls = entry.calls.saturating_sub(1);
+        entry.progress.call_ended();
         is_certain || !core.gives_up(entry)
     }
 
@@ -99,13 +100,12 @@ impl EngineState {
             self.abort_queued(core, key, "transaction.aborted.closed", message);
         }
         self.abort_lock_waits(core);
-        let has_local_hops = |entry: &&Entry| {
+        let has_local_hops = |entry: &Entry| {
             let request = entry.machine.request();
             !request.needs_stores_here()
                 && request.stores.iter().all(|store| core.ports.store(store).is_some())
         };
-        let sagas = self.table.entries().filter(has_local_hops);
-        for key in sagas.filter_map(|it| self.table.slot_of(it.id())).collect::<Vec<_>>() {
+        for key in self.table.keys_where(has_local_hops) {
             if let Some(entry) = self.table.get_mut(key) {
                 entry.has_local_hops = true;
             }
@@ -124,27 +124,11 @@ impl EngineState {
     pub(crate) fn release_idle_work(&mut self, core: &Core) {
         let is_due = core.is_stopped() || self.is_closing && core.attempts_running() > 0;
         if is_due && core.shares_runs() {
-            self.hand_over_runs(core, |_| true);
+            self.hand_over_all(core, Handover::Voluntary, |entry| entry.machine.run().is_some());
         }
         if core.is_stopped() {
-            self.hand_over_all(core, |state, key, entry| {
-                // In another process, it would overtake an earlier operation on its key.
-                let keys = entry.queued_keys.as_deref().unwrap_or_default();
-                entry.machine.run().is_none()
-                    && entry.calls == 0
-                    && core.gives_up(entry)
-                    && !state.key_order.has_predecessor(key, keys)
-            });
-        }
-    }
-
-    fn hand_over_all(&mut self, core: &Core, is_chosen: impl Fn(&Self, SlotKey, &Entry) -> bool) {
-        let free = self.table.entries().filter(|entry| entry.pending_record.is_none());
-        let chosen = free.filter_map(|entry| {
-            self.table.recorded(entry.id()).filter(|key| is_chosen(self, *key, entry))
-        });
-        for key in chosen.collect::<Vec<_>>() {
-            self.hand_over(core, key);
+            let is_chosen = |entry: &Entry| entry.machine.run().is_none() && core.gives_up(entry);
+            self.hand_over_all(core, Handover::Voluntary, is_chosen);
         }
     }
 
@@ -157,16 +141,16 @@ impl EngineState {
         let is_busy = self.table.entries().any(|entry| {
             if entry.machine.run().is_some() {
                 // A run resumes in the next process, so only its running calls are awaited.
-                return !entry.machine.is_quiet() || entry.pending_record.is_some();
+                return !entry.machine.is_quiet() || entry.progress.is_waiting();
             }
             if self.is_stopped {
-                return entry.pending_record.is_some();
+                return entry.progress.is_waiting();
             }
             let request = entry.machine.request();
             // Projections continue independently of the coordination that appended the events.
             let is_delivering_events = request.kind == CoordinationType::EventSourcing
                 && !entry.machine.awaits_response()
-                && entry.pending_record.is_none();
+                && !entry.progress.is_waiting();
             // A choreographed saga continues in other processes.
             let continues_elsewhere = !request.needs_stores_here() && !entry.drains_hops();
             let needs_help =
@@ -241,7 +225,7 @@ impl Coordinator {
             // Another service may keep the instance alive, so nobody would adopt its work.
             let (sender, handed_over) = mpsc::channel::<()>();
             self.core.post_work(move |state, core| {
-                state.hand_over_all(core, |_, _, _| true);
+                state.hand_over_all(core, Handover::Final, |_| true);
                 state.flush(core);
                 drop(sender);
             });

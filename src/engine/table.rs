@@ -4,29 +4,26 @@
 //! increases when a slot is reused. An id is in the table at most once. A slot has at most one
 //! timer.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::key_order::OrderingKey;
 use crate::protocol::lock_block::Origin;
-use crate::protocol::{Coordination, Effect};
+use crate::protocol::{Coordination, Input};
 
 use super::Waiter;
 use super::admission::permits::Permit;
 use super::core::Core;
 use super::locks::locking::HeldLocks;
 use super::operator::commands::{Command, Postponed};
+use super::progress::Progress;
 use super::recovery::followers::Follower;
-use super::stores::gathered_results::Gathered;
-use super::visibility::Standing;
-use super::workflows::outgoing::Link;
 
 /// A slot and its generation. The journal returns it with each response, packed into one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,36 +45,11 @@ impl SlotKey {
     }
 }
 
-/// A record whose acknowledgement the coordination is waiting for.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PendingRecord {
-    pub(crate) durability: Durability,
-    /// Whether this is the begin record. No store is called before it.
-    pub(crate) is_begin: bool,
-    /// Whether this is the end record.
-    pub(crate) is_end: bool,
-    /// Whether the record hands over the coordination, so that another process can adopt it.
-    pub(crate) is_handover: bool,
-    /// The decision in the record, if any.
-    pub(crate) decision: Option<Decision>,
-    /// The record's sequence number among this process's appends.
-    pub(crate) sequence: u64,
-    /// The record kind.
-    pub(crate) kind: &'static str,
-    /// When the record was sent to the journal.
-    pub(crate) at: Timestamp,
-}
-
 /// A coordination that this process drives, or a request that may become one.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(crate) struct Entry {
     pub(crate) machine: Coordination,
-    pub(crate) standing: Standing,
-    /// The effects that follow the pending record and are waiting for its acknowledgement.
-    pub(crate) pending_effects: VecDeque<Effect>,
-    /// The effects that precede `pending_effects`, and whose writes have been submitted.
-    pub(crate) chain: VecDeque<Link>,
-    pub(crate) pending_record: Option<PendingRecord>,
+    pub(crate) progress: Progress,
     /// When the callers time out and receive an in-doubt outcome. Set while a response is waiting
     /// for a record.
     pub(crate) in_doubt_at: Option<Timestamp>,
@@ -118,9 +90,8 @@ pub(crate) struct Entry {
     pub(crate) is_nested: bool,
     /// Whether it is a choreographed saga whose stores are all in this closing service.
     pub(crate) has_local_hops: bool,
-    /// The number of calls to stores that are in flight.
-    pub(crate) calls: u32,
-    pub(crate) gathered: Gathered,
+    /// The responses of steps that the machine has not received yet.
+    pub(crate) gathered: Vec<Input>,
     /// The permit state.
     pub(crate) permit: Permit,
     /// Whether the state machine has been started and reported to observers.
@@ -136,10 +107,7 @@ impl Entry {
     pub(crate) fn new(machine: Coordination, attachment: Option<Attachment>) -> Self {
         Self {
             machine,
-            standing: Standing::Waiting,
-            pending_effects: VecDeque::new(),
-            chain: VecDeque::new(),
-            pending_record: None,
+            progress: Progress::default(),
             in_doubt_at: None,
             waiters: Vec::new(),
             end_waiters: Vec::new(),
@@ -159,8 +127,7 @@ impl Entry {
             queued_keys: None,
             recorded_at: None,
             is_nested: false,
-            calls: 0,
-            gathered: Gathered::default(),
+            gathered: Vec::new(),
             permit: Permit::None,
             is_begun: false,
             is_commit_unsent: false,
@@ -193,15 +160,6 @@ impl Entry {
         waiters.append(&mut self.end_waiters);
         waiters.extend(self.repeat_waiters.drain(..).map(|repeat| repeat.waiter));
         waiters
-    }
-
-    /// Whether the journal has yet to confirm the decision.
-    pub(crate) fn awaits_decision(&self) -> bool {
-        let is_decision = |effect: &Effect| {
-            matches!(effect, Effect::Record { record: Record::Decision { .. }, .. })
-        };
-        self.pending_record.is_some_and(|record| record.decision.is_some())
-            || self.pending_effects.iter().any(is_decision)
     }
 }
 
@@ -243,7 +201,7 @@ impl Table {
     }
 
     /// The slot for an id, regardless of what the journal knows about its entry. Do not use this to
-    /// respond to callers; see `standing`.
+    /// respond to callers; see `visibility`.
     pub(crate) fn slot_of(&self, id: &CoordinationId) -> Option<SlotKey> {
         self.by_id.get(id).copied()
     }
@@ -301,6 +259,12 @@ impl Table {
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.slots.iter().filter_map(|slot| slot.entry.as_deref())
+    }
+
+    /// The slots of the chosen entries.
+    pub(crate) fn keys_where(&self, is_chosen: impl Fn(&Entry) -> bool) -> Vec<SlotKey> {
+        let chosen = self.entries().filter(|entry| is_chosen(entry));
+        chosen.filter_map(|entry| self.slot_of(entry.id())).collect()
     }
 
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = Box<Entry>> {

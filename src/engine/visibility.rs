@@ -11,18 +11,8 @@
 
 use crate::model::ids::CoordinationId;
 
+use super::progress::Standing;
 use super::table::{Entry, SlotKey, Table};
-
-/// What the journal knows about an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// Nothing: the request is waiting for its locks or for a permit.
-    Waiting,
-    /// The begin record has been sent, but may still be rejected.
-    Beginning,
-    /// The begin record was accepted, so this entry is the coordination with its id.
-    Recorded,
-}
 
 /// The entry for an id, classified by its [`Standing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +25,14 @@ pub(crate) enum Lookup {
 
 impl Entry {
     pub(crate) fn is_recorded(&self) -> bool {
-        self.standing == Standing::Recorded
+        self.progress.standing() == Standing::Recorded
     }
 }
 
 impl Table {
     pub(crate) fn lookup(&self, id: &CoordinationId) -> Lookup {
         let Some(key) = self.slot_of(id) else { return Lookup::Absent };
-        match self.get(key).map(|entry| entry.standing) {
+        match self.get(key).map(|entry| entry.progress.standing()) {
             None => Lookup::Absent,
             Some(Standing::Waiting) => Lookup::Waiting(key),
             Some(Standing::Beginning) => Lookup::Beginning(key),

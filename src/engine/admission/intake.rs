@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use crate::journal::{JournalError, StoredCoordination};
+use crate::journal::StoredCoordination;
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Reason;
@@ -21,14 +21,15 @@ use crate::protocol::workflow::running_outcome;
 
 use crate::engine::Waiter;
 use crate::engine::core::{Core, Message, Submission};
+use crate::engine::departure::Exit;
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::operator::commands::Task;
 use crate::engine::operator::queries::{found_result, stored_result};
-use crate::engine::planted::Bug;
+use crate::engine::progress::Standing;
 use crate::engine::recovery::followers::Follower;
-use crate::engine::table::{Entry, SlotKey, unconfirmed_outcome};
-use crate::engine::visibility::{Lookup, Standing};
+use crate::engine::table::{Entry, SlotKey};
+use crate::engine::visibility::Lookup;
 
 /// Responds to a request that is rejected before it has a state machine.
 pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, message: String) {
@@ -219,7 +220,7 @@ impl EngineState {
         entry.locks.first_started = self.first_starts.of(&request.id);
         entry.waiters.push(waiter);
         let key = self.table.insert(entry);
-        if self.holds_request(core, key) {
+        if self.defers_request(core, key) {
             return;
         }
         if needs_locks && self.permits.admits() {
@@ -233,14 +234,6 @@ impl EngineState {
     fn first_epoch(&self, request: &CoordinationRequest) -> u32 {
         let run = request.parent().and_then(|run| self.table.recorded(&run));
         run.and_then(|key| self.table.get(key)).map_or(1, |run| run.machine.epoch())
-    }
-
-    /// Rejects a coordination that could not acquire its locks immediately, because too many are
-    /// already waiting for locks.
-    pub(crate) fn reject_overloaded(&mut self, core: &Core, key: SlotKey, why: &str) {
-        let message = format!("{why}{}", self.permits.overload_message());
-        self.release(core, key);
-        self.reject_released(core, key, "request.overloaded", message);
     }
 
     /// Attaches a repeated request to the entry with its id, so that both have the same outcome.
@@ -279,7 +272,7 @@ impl EngineState {
     fn conflict(&mut self, core: &Core, key: SlotKey, submission: Submission) {
         let Some(entry) = self.table.get(key) else { return };
         let request = Arc::clone(&submission.request);
-        match entry.standing {
+        match entry.progress.standing() {
             Standing::Recorded => {
                 let message = conflict_message(
                     &request,
@@ -322,15 +315,13 @@ impl EngineState {
             let reason = Reason::new(code, message);
             return self.step(core, key, Input::LockRefused { reason });
         }
-        let Some(mut entry) = self.remove(core, key) else { return };
         let operations = entry.machine.request().operations.len();
         let outcome = Outcome {
             kind: OutcomeKind::Aborted,
             state: TransactionState::Aborted,
             ..Outcome::refused(code, message, operations)
         };
-        core.respond_unrecorded(&mut entry, &outcome);
-        self.close_when_idle();
+        self.leave(core, key, Exit::Rejected(&outcome));
     }
 
     pub(crate) fn queue_deadline(&mut self, core: &Core, key: SlotKey, now: Timestamp) {
@@ -345,112 +336,10 @@ impl EngineState {
         self.abort_queued(core, key, "transaction.aborted.queue", message);
     }
 
-    /// Handles a journal that already has a begin record with this id, from another process or an
-    /// earlier attempt.
-    pub(crate) fn begin_exists(&mut self, core: &Core, key: SlotKey, stored: &StoredCoordination) {
-        if stored.completed_at.is_none() && !Bug::RepeatReleasesLocks.is_planted() {
-            self.keep_locks_of_original(core, key);
-        }
-        self.release(core, key);
-        self.release_permit(core, key);
-        let Some(mut entry) = self.remove(core, key) else { return };
-        let followers = Follower::of_entry(&mut entry);
-        let mut waiting = respond_from_journal(entry.machine.request(), followers, stored);
-        if entry.origin.is_projection && stored.request.kind == CoordinationType::EventSourcing {
-            for Follower { waiter, .. } in waiting.extract_if(.., |it| it.until.is_some()) {
-                waiter.send(Ok(CoordinationResult { is_repeated: true, ..found_result(stored) }));
-            }
-        }
-        self.followers.add(entry.id(), waiting);
-        self.close_when_idle();
-    }
-
-    pub(crate) fn begin_failed(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
-        let message = format!("not started: {error}");
-        self.begin_refused(core, key, "request.journal_unavailable", message);
-    }
-
-    /// Handles a workflow call that the journal rejected because this process no longer owns the
-    /// run.
-    pub(crate) fn run_taken_over(&mut self, core: &Core, key: SlotKey) {
-        let message = "not started: another process has taken over its workflow run".to_owned();
-        self.begin_refused(core, key, "journal.deposed", message);
-    }
-
-    /// Removes a request whose id belongs to a coordination that this process has just adopted. Its
-    /// callers get their response from the journal, like those of any repeated request.
-    pub(crate) fn yield_to_adopted(&mut self, core: &Core, key: SlotKey) {
-        let message = "not started: an earlier request with this id is being recovered".to_owned();
-        self.begin_refused(core, key, "request.conflict", message);
-    }
-
+    /// Rejects a request that has no begin record.
     pub(crate) fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
-        self.release_unstarted(core, key);
-        self.reject_released(core, key, code, message);
-    }
-
-    /// Rejects an unrecorded request whose locks have been released.
-    fn reject_released(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
-        self.release_permit(core, key);
-        let Some(mut entry) = self.remove(core, key) else { return };
-        let operations = entry.machine.request().operations.len();
-        let outcome = Outcome::refused(code, message, operations);
-        core.respond_unrecorded(&mut entry, &outcome);
-        self.close_when_idle();
-    }
-
-    /// Handles a permanent journal failure while a record was being written. The next process finds
-    /// out whether the record exists. The locks are kept, as are the prepared transactions.
-    pub(crate) fn abandoned(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
-        self.key_order.reads.is_stale = true;
-        self.release_permit(core, key);
-        let Some(mut entry) = self.remove(core, key) else { return };
-        self.keep_locks(core, &mut entry);
-        if entry.machine.run().is_some() && !core.has_code_for(entry.machine.request()) {
-            core.attendance.may_have_strayed(entry.id());
-        }
-        if matches!(error, JournalError::Closed) {
-            // Expected when the service is closing.
-            tracing::debug!(coordination = %entry.id(), "left for the next service to finish");
-        } else {
-            let code = "journal.unavailable";
-            tracing::error!(
-                coordination = %entry.id(),
-                code,
-                %error,
-                "could not write to the journal; recovery will finish this coordination"
-            );
-        }
-        let waiters = entry.take_waiters();
-        entry.answer(core, waiters, &unconfirmed_outcome());
-        self.close_when_idle();
-    }
-
-    /// Stops driving a coordination because another process has adopted it.
-    pub(crate) fn deposed(&mut self, core: &Core, key: SlotKey) {
-        if let Some(entry) = self.table.get(key) {
-            let code = "journal.deposed";
-            tracing::warn!(
-                coordination = %entry.id(),
-                code,
-                "this coordination was taken over by another process"
-            );
-            let request = entry.machine.request();
-            if request.kind == CoordinationType::TwoPhaseCommit {
-                core.deliver_for_successor(Arc::clone(request));
-            }
-        }
-        self.stop_driving(core, key);
-    }
-
-    /// Stops driving a coordination that now belongs to another process. Its callers are still
-    /// notified when it finishes.
-    pub(crate) fn stop_driving(&mut self, core: &Core, key: SlotKey) {
-        self.release_permit(core, key);
-        let Some(mut entry) = self.remove(core, key) else { return };
-        self.keep_locks(core, &mut entry);
-        let followers = Follower::of_entry(&mut entry);
-        self.followers.add(entry.id(), followers);
-        self.close_when_idle();
+        let Some(entry) = self.table.get(key) else { return };
+        let outcome = Outcome::refused(code, message, entry.machine.request().operations.len());
+        self.leave(core, key, Exit::Rejected(&outcome));
     }
 }

@@ -298,7 +298,9 @@ impl EngineState {
                     self.deposed(core, slot);
                 }
                 Lookup::Waiting(slot) | Lookup::Beginning(slot) if is_change => {
-                    self.yield_to_adopted(core, slot);
+                    // Its callers get their response from the journal, like those of any repeat.
+                    let message = "not started: an earlier request with this id is being recovered";
+                    self.begin_refused(core, slot, "request.conflict", message.to_owned());
                 }
                 _ => {}
             }

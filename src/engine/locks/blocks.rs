@@ -1,10 +1,10 @@
 //! Applies the rule of lock blocks (`protocol::lock_block`) to every coordination type.
 //!
-//! A begin record is held back until the lock server has confirmed the locks of its blocks. To the
-//! rest of the engine, this looks like a slow journal. The guards then join the coordination's
-//! other grants, and are kept, left behind and released with them.
+//! A begin record is delayed until the lock server has confirmed the locks of its blocks. The
+//! guards then join the coordination's other grants, and are kept, left behind and released with
+//! them.
 //!
-//! Invariants: held-back records reach the journal in their original order, and no later request
+//! Invariants: delayed records reach the journal in their original order, and no later request
 //! overtakes one on a key or a stream. A ticket is released only when its begin record can no
 //! longer be written.
 
@@ -35,8 +35,8 @@ use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
-use crate::engine::table::{Entry, PendingRecord, SlotKey};
-use crate::engine::visibility::Standing;
+use crate::engine::progress::{Hold, Standing};
+use crate::engine::table::{Entry, SlotKey};
 
 const RETRY_WAIT: Duration = Duration::from_millis(200);
 
@@ -54,19 +54,19 @@ impl Ticket {
     }
 }
 
-/// The requests whose begin records are held back, oldest first.
+/// The requests whose begin records are delayed, oldest first.
 #[derive(Default)]
-pub(crate) struct HeldBack {
+pub(crate) struct DelayedBegins {
     queue: VecDeque<(SlotKey, Arc<CoordinationRequest>)>,
     /// The latest of them for each key or stream.
     latest: HashMap<String, SlotKey>,
 }
 
-impl HeldBack {
+impl DelayedBegins {
     /// Whether a record must wait for its own blocks to be confirmed, or for an earlier record.
     pub(crate) fn delays(&self, entry: &Entry, record: &Record) -> bool {
         let Record::Begin { request, .. } = record else { return false };
-        !entry.locks.was_held_back
+        !entry.locks.was_delayed
             && !request.is_withdrawn()
             && (entry.needs_confirmation()
                 || ordered_names(request).any(|name| self.latest.contains_key(&*name)))
@@ -139,8 +139,8 @@ impl Entry {
 }
 
 impl EngineState {
-    /// Holds back a begin record, and starts to confirm its blocks.
-    pub(crate) fn hold_back(
+    /// Delays a begin record, and starts to confirm its blocks.
+    pub(crate) fn delay_begin(
         &mut self,
         core: &Core,
         key: SlotKey,
@@ -149,26 +149,17 @@ impl EngineState {
     ) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let at = self.begin_times.next(core.clock.now());
-        entry.standing = Standing::Beginning;
-        entry.locks.was_held_back = true;
-        entry.pending_record = Some(PendingRecord {
-            durability,
-            is_begin: true,
-            is_end: false,
-            is_handover: false,
-            decision: None,
-            sequence: 0,
-            kind: record.kind(),
-            at,
-        });
-        entry.pending_effects.push_front(Effect::Record { record, durability });
+        entry.progress.set_standing(Standing::Beginning);
+        entry.locks.was_delayed = true;
+        entry.progress.hold(Hold::UnconfirmedBlock, at);
+        entry.progress.effects_mut().push_front(Effect::Record { record, durability });
         if let Some(problem) = entry.origin.problem.take() {
             return self.block_lost(core, key, &problem);
         }
         let Some(manager) = core.ports.locks.clone() else {
             return self.block_lost(core, key, "this service has no lock manager");
         };
-        self.held_back.push(key, entry.machine.request());
+        self.delayed_begins.push(key, entry.machine.request());
         if !entry.needs_confirmation() {
             return;
         }
@@ -214,14 +205,14 @@ impl EngineState {
     }
 
     fn send_confirmed(&mut self, core: &Core) {
-        while let Some(&(key, _)) = self.held_back.queue.front() {
+        while let Some(&(key, _)) = self.delayed_begins.queue.front() {
             if let Some(entry) = self.table.get_mut(key) {
                 if entry.needs_confirmation() {
                     return;
                 }
-                entry.pending_record = None;
+                entry.progress.release(Hold::UnconfirmedBlock);
             }
-            self.held_back.pop();
+            self.delayed_begins.pop();
             self.pump(core, key);
         }
     }

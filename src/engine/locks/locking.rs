@@ -84,7 +84,7 @@ pub(crate) struct HeldLocks {
     /// Whether the coordination has locked the guards of blocks, here or in an earlier process.
     pub(crate) has_guards: bool,
     /// Whether its begin record has been held back.
-    pub(crate) was_held_back: bool,
+    pub(crate) was_delayed: bool,
     /// Held from the confirmation of its blocks until the journal responds to its begin record.
     pub(crate) ticket: Option<Box<Ticket>>,
     /// The locks that were lost before the manager's response arrived, with the reasons.
@@ -340,11 +340,10 @@ impl EngineState {
             Err(error @ LockError::Timeout { .. })
                 if !entry.locks.may_wait && !entry.locks.is_resumed =>
             {
-                self.reject_overloaded(
-                    core,
-                    key,
-                    &format!("too many coordinations are waiting for locks ({error}): "),
-                );
+                let advice = self.permits.overload_message();
+                let message =
+                    format!("too many coordinations are waiting for locks ({error}): {advice}");
+                self.begin_refused(core, key, "request.overloaded", message);
             }
             Err(error) => {
                 let began = entry.locks.first_started.unwrap_or(entry.machine.began_at());
@@ -558,7 +557,7 @@ impl Entry {
     /// nothing and an abort follows it.
     fn withhold_calls(&mut self, lost: &str) -> Vec<Input> {
         let mut responses = Vec::new();
-        if self.pending_effects.is_empty()
+        if !self.progress.has_effects()
             || self.machine.view().decision == Some(Decision::Commit)
             || Bug::CallsAfterLockLoss.is_planted()
         {
@@ -566,7 +565,7 @@ impl Entry {
         }
         let has_last_resource = self.machine.last_resource().is_some();
         let message = || format!("not called, because a lock was lost: {lost}");
-        self.pending_effects.retain(|effect| {
+        self.progress.effects_mut().retain(|effect| {
             responses.push(match *effect {
                 Effect::Execute { step, work: work @ Work::Execute, attempt, .. } => {
                     // Like the call of a paused store, it has no effect and uses up no attempt.

@@ -323,7 +323,7 @@ impl EngineState {
         let is_it =
             |call: &Effect| matches!(call, Effect::Execute { step, .. } if *step == cancelled);
         for (call, _) in steps.calls.extract_if(.., |(call, _)| is_it(call)) {
-            entry.calls += 1;
+            entry.progress.call_started();
             let message = "not called, because the saga was aborted while it waited for a lock";
             if let Some(input) = failure_of(&call, message.to_owned()) {
                 core.post_input(key, input);
@@ -601,7 +601,7 @@ impl EngineState {
         let own = RequesterId::from(entry.id());
         // A step whose result is not on disk may be repeated.
         let is_busy =
-            entry.calls > 0 || entry.pending_record.is_some() || entry.locks.is_reacquiring;
+            entry.progress.has_calls() || entry.progress.is_waiting() || entry.locks.is_reacquiring;
         let Some(steps) = &mut entry.locks.steps else { return };
         if is_busy {
             return core.after(RETRY_WAIT / 10, move |core| {

@@ -22,7 +22,8 @@ use crate::protocol::{DecisionStatus, TwoPhaseCall};
 
 use crate::engine::core::Core;
 use crate::engine::locks::locking::code_of;
-use crate::engine::table::{Entry, PendingRecord};
+use crate::engine::progress::PendingRecord;
+use crate::engine::table::Entry;
 
 /// The start time of a call, used to measure its duration.
 pub(crate) struct Stopwatch {

@@ -16,8 +16,8 @@ use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineReply;
+use crate::engine::progress::Standing;
 use crate::engine::table::Entry;
-use crate::engine::visibility::Standing;
 
 /// The maximum number of ids listed.
 const IDS_MAX: usize = 5;
@@ -66,16 +66,16 @@ fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause
     if machine.is_parked() {
         return Some(Cause::Parked);
     }
-    if !is_old || entry.standing == Standing::Waiting {
+    if !is_old || entry.progress.standing() == Standing::Waiting {
         return None;
     }
     // For an eventual request, the begin record is the decision.
     let is_unaccepted = !entry.is_recorded() && machine.request().kind == EventualConsistency;
-    if is_unaccepted || entry.awaits_decision() {
+    if is_unaccepted || entry.progress.awaits_decision() {
         return Some(Cause::InDoubt);
     }
     // Their begin record is the decision. Skip the view, because there may be very many of them.
-    let is_begun = entry.pending_record.is_none();
+    let is_begun = !entry.progress.is_waiting();
     if is_begun && matches!(machine.request().kind, EventSourcing | EventualConsistency) {
         return Some(Cause::Undelivered);
     }
@@ -90,7 +90,8 @@ fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause
 
 /// When its decision was proposed, so that the time for locks and steps does not count.
 fn waits_since(entry: &Entry) -> Timestamp {
-    let begun = entry.recorded_at.or(entry.pending_record.filter(|it| it.is_begin).map(|it| it.at));
+    let begun =
+        entry.recorded_at.or(entry.progress.waiting_since().filter(|_| !entry.is_recorded()));
     entry.decided_at.or(begun).unwrap_or(entry.machine.began_at())
 }
 

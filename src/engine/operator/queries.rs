@@ -128,15 +128,15 @@ impl Entry {
 
     fn is_outcome_certain(&self) -> bool {
         (self.is_recorded() || Bug::AcknowledgesUnrecorded.is_planted())
-            && !self.awaits_decision()
+            && !self.progress.awaits_decision()
             && !self.awaits_outcome_record()
     }
 
     /// Whether the journal has yet to confirm that the coordination is parked, an operator's
     /// action, or the result of the last step.
     fn awaits_outcome_record(&self) -> bool {
-        self.pending_record.is_some()
-            && !self.awaits_decision()
+        self.progress.is_waiting()
+            && !self.progress.awaits_decision()
             && (!self.commands.is_empty()
                 || self.machine.outcome().kind == OutcomeKind::Heuristic
                 || self.awaits_last_result())
@@ -146,7 +146,7 @@ impl Entry {
     /// process that takes over would run the last step again.
     pub(crate) fn awaits_last_result(&self) -> bool {
         use TransactionState::{Aborted, Committed};
-        self.pending_record.is_some()
+        self.progress.is_waiting()
             && self.machine.request().kind.has_steps()
             && matches!(self.machine.outcome().state, Committed | Aborted)
             && !Bug::ReportsEndEarly.is_planted()
@@ -158,7 +158,7 @@ impl Entry {
         let has_steps = self.machine.request().kind.has_steps();
         // Only the journal has a run's summary.
         self.machine.run().is_some()
-            || has_steps && self.pending_record.is_some()
+            || has_steps && self.progress.is_waiting()
             || self.awaits_outcome_record()
     }
 
@@ -215,7 +215,7 @@ impl Entry {
             owner: core.ports.journal.instance().clone(),
             epoch: self.machine.epoch(),
             state: outcome.state,
-            decision: view.decision.filter(|_| !self.awaits_decision()),
+            decision: view.decision.filter(|_| !self.progress.awaits_decision()),
             reason: None,
             outcome: Some(outcome),
             stores: view.stores,
@@ -300,7 +300,7 @@ impl EngineState {
             .entries()
             .filter(|entry| !entry.is_recorded() && !entry.machine.is_dispatcher());
         let requests: Vec<CoordinationId> = requests.map(|entry| entry.id().clone()).collect();
-        let is_ending = |entry: &&Entry| entry.pending_record.is_some_and(|record| record.is_end);
+        let is_ending = |entry: &&Entry| entry.progress.is_writing_end();
         let ending = self.table.recorded_entries().filter(is_ending).map(Entry::id);
         let in_doubt: Vec<CoordinationId> = ending.chain(&requests).cloned().collect();
         if in_doubt.is_empty() {
@@ -327,7 +327,7 @@ impl EngineState {
             && let Some(entry) = self.table.get_mut(key)
         {
             entry.end_waiters.push(waiter);
-            if entry.pending_record.is_none() {
+            if !entry.progress.is_waiting() {
                 entry.respond_if_parked(core);
             }
             return;

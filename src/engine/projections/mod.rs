@@ -168,7 +168,7 @@ impl Coordinator {
             };
             let Some(entry) = state.table.get_mut(key) else { return };
             entry.origin.is_projection = true;
-            if entry.events_through.is_some() && entry.pending_record.is_none() {
+            if entry.events_through.is_some() && !entry.progress.is_waiting() {
                 let outcome = entry.machine.outcome();
                 state.answer(core, key, &outcome, false);
             }

@@ -25,8 +25,8 @@ use super::reports::Collector;
 use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
+use crate::engine::progress::Standing;
 use crate::engine::table::{Entry, SlotKey};
-use crate::engine::visibility::Standing;
 
 type Adoption = Box<dyn FnOnce(&Core) + Send>;
 
@@ -100,7 +100,7 @@ impl EngineState {
             }
         };
         let mut entry = Entry::new(machine, None);
-        entry.standing = Standing::Recorded;
+        entry.progress.set_standing(Standing::Recorded);
         if entry.machine.run().is_some() {
             // Runs change their process as a matter of course.
             tracing::debug!(coordination = %open.id, epoch = open.epoch, "resumed");
@@ -119,7 +119,7 @@ impl EngineState {
         let decided_at = decision.filter(|_| is_decided_here).map(|(at, _)| *at);
         entry.decided_at = decided_at.or(Some(entry.machine.began_at()));
         if let Some(trouble) = core.first_store_mismatch(&entry)
-            && self.handover.hold(core.clock.now(), &open.id, &trouble)
+            && self.offers.add(core.clock.now(), &open.id, &trouble)
         {
             tracing::error!(
                 coordination = %open.id,

@@ -14,24 +14,22 @@
 //! Epochs are checked every five seconds.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::journal::{JournalError, StoredCoordination};
-use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::record::{Durability, Record};
+use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
+use crate::protocol::Input;
 use crate::protocol::retry::{Backoff, Delays};
 use crate::protocol::workflow::{RunInput, RunMachine};
 
 use crate::engine::core::Core;
+use crate::engine::departure::{Exit, Handover};
 use crate::engine::drive::EngineState;
 use crate::engine::planted::Bug;
 use crate::engine::table::{Entry, SlotKey};
 
 const BACKOFF: Delays = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
-/// How long this process refrains from adopting after a handover, in recovery intervals.
-const ADOPTION_DELAY_INTERVALS: u32 = 3;
 /// The minimum time between two rounds of handovers, in recovery intervals.
 const HANDOVER_ROUND_INTERVALS: u32 = 10;
 /// How long to remember a coordination that has not come back.
@@ -39,8 +37,8 @@ const OFFER_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// The coordinations that are waiting for other code.
 #[derive(Default)]
-pub(crate) struct Handover {
-    offers: HashMap<CoordinationId, Offer>,
+pub(crate) struct Offers {
+    by_id: HashMap<CoordinationId, Offer>,
     next_round: Option<Timestamp>,
     /// The map size at which old offers are pruned.
     prune_at_size: usize,
@@ -55,15 +53,15 @@ struct Offer {
     delays: Delays,
 }
 
-impl Handover {
+impl Offers {
     /// Notes that a coordination is waiting for other code. Returns whether operators must be
     /// alerted.
-    pub(crate) fn hold(&mut self, now: Timestamp, id: &CoordinationId, alert: &str) -> bool {
-        if self.offers.len() >= self.prune_at_size {
-            self.offers.retain(|_, offer| offer.is_due || now.since(offer.at) < OFFER_RETENTION);
-            self.prune_at_size = 100 + 2 * self.offers.len();
+    pub(crate) fn add(&mut self, now: Timestamp, id: &CoordinationId, alert: &str) -> bool {
+        if self.by_id.len() >= self.prune_at_size {
+            self.by_id.retain(|_, offer| offer.is_due || now.since(offer.at) < OFFER_RETENTION);
+            self.prune_at_size = 100 + 2 * self.by_id.len();
         }
-        let offer = self.offers.entry(id.clone()).or_insert_with(|| Offer {
+        let offer = self.by_id.entry(id.clone()).or_insert_with(|| Offer {
             alert: String::new(),
             at: now,
             is_due: true,
@@ -79,7 +77,7 @@ impl Handover {
     }
 
     fn due(&self, now: Timestamp) -> Vec<CoordinationId> {
-        let due = self.offers.iter().filter(|(_, offer)| offer.is_due && offer.at <= now);
+        let due = self.by_id.iter().filter(|(_, offer)| offer.is_due && offer.at <= now);
         due.map(|(id, _)| id.clone()).collect()
     }
 }
@@ -87,53 +85,33 @@ impl Handover {
 impl EngineState {
     /// Hands over coordinations that other processes may be able to resume.
     pub(crate) fn offer_held(&mut self, core: &Core) {
-        if self.handover.offers.is_empty() {
+        if self.offers.by_id.is_empty() {
             return;
         }
         let now = core.clock.now();
-        if self.handover.next_round.is_some_and(|at| now < at) {
+        if self.offers.next_round.is_some_and(|at| now < at) {
             return;
         }
-        let due = self.handover.due(now);
+        let due = self.offers.due(now);
         if due.is_empty() {
             return;
         }
         let is_alone = core.ports.journal.is_alone();
         for id in due {
             let key = self.table.recorded(&id);
-            let offered = key.filter(|key| !is_alone && self.may_hand_over(core, *key));
-            if let Some(offer) = self.handover.offers.get_mut(&id) {
-                offer.is_due = key.is_some() && offered.is_none();
+            let chosen = key.filter(|key| {
+                !is_alone && self.table.get(*key).is_some_and(|it| core.cannot_continue(it))
+            });
+            let is_offered = chosen.is_some_and(|key| self.hand_over(core, key, Handover::Unable));
+            if let Some(offer) = self.offers.by_id.get_mut(&id) {
+                offer.is_due = key.is_some() && !is_offered;
                 offer.at = if offer.is_due { now + BACKOFF.peek() } else { now };
             }
-            if let Some(key) = offered {
-                self.hand_over(core, key);
+            if is_offered {
                 let interval = core.ports.options.recovery_interval;
-                self.handover.next_round = Some(now + interval * HANDOVER_ROUND_INTERVALS);
-                core.adopts_from
-                    .store((now + interval * ADOPTION_DELAY_INTERVALS).0, Ordering::Relaxed);
+                self.offers.next_round = Some(now + interval * HANDOVER_ROUND_INTERVALS);
             }
         }
-    }
-
-    fn may_hand_over(&self, core: &Core, key: SlotKey) -> bool {
-        self.table.get(key).is_some_and(|entry| {
-            // In an earlier release, it would overtake an earlier operation on its key.
-            let keys = entry.queued_keys.as_deref().unwrap_or_default();
-            let is_foreign = || core.first_store_mismatch(entry).is_some();
-            (entry.machine.is_held() || (entry.machine.is_quiet() && is_foreign()))
-                && !self.key_order.has_predecessor(key, keys)
-                && entry.machine.run().is_none_or(RunMachine::is_idle)
-                && entry.pending_record.is_none()
-                && entry.pending_effects.is_empty()
-        })
-    }
-
-    pub(crate) fn hand_over(&mut self, core: &Core, key: SlotKey) {
-        let Some(entry) = self.table.get(key) else { return };
-        let record =
-            Record::Adopted { owner: InstanceId::nobody(), epoch: entry.machine.epoch() + 1 };
-        self.record(core, key, record, Durability::Forced);
     }
 
     /// Called once the journal has recorded that no process drives this coordination.
@@ -145,7 +123,7 @@ impl EngineState {
                  a process that runs a different version, or has its stores"
             );
         }
-        self.stop_driving(core, key);
+        self.leave(core, key, Exit::TakenOver);
     }
 
     /// Polls the journal for the epochs, if a poll is due.
@@ -155,43 +133,90 @@ impl EngineState {
             return;
         }
         self.owner_reads.at = Some(now);
-        let is_old = |entry: &&Entry| now.since(entry.machine.began_at()) >= INTERVAL;
-        let silent = self.table.entries().filter(is_old).filter(|entry| writes_no_records(entry));
-        let mut ids: Vec<CoordinationId> = silent.map(|entry| entry.id().clone()).collect();
+        let is_old = |entry: &Entry| now.since(entry.machine.began_at()) >= INTERVAL;
+        let mut keys = self.table.keys_where(|entry| is_old(entry) && writes_no_records(entry));
         let parked =
             self.table.entries().filter(|entry| is_parked(entry) && !writes_no_records(entry));
-        let (silent_count, first) = (ids.len(), self.owner_reads.next_parked);
-        ids.extend(parked.skip(first).take(BATCH_SIZE).map(|entry| entry.id().clone()));
-        let has_more = ids.len() - silent_count == BATCH_SIZE;
+        let (silent_count, first) = (keys.len(), self.owner_reads.next_parked);
+        let parked = parked.skip(first).take(BATCH_SIZE);
+        keys.extend(parked.filter_map(|entry| self.table.recorded(entry.id())));
+        let has_more = keys.len() - silent_count == BATCH_SIZE;
         self.owner_reads.next_parked = if has_more { first + BATCH_SIZE } else { 0 };
-        for portion in ids.chunks(BATCH_SIZE) {
-            let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                // An error is safe to ignore, because the next round polls again.
-                // The requests are freed here rather than under the engine's lock.
-                let epochs = found.into_iter().flatten().map(|it| {
-                    (it.request.id.clone(), it.epoch, it.run.map_or(0, |run| run.messages))
-                });
-                let epochs = epochs.collect();
-                core.post_work(|state, core| state.owners_read(core, epochs));
-            });
-            core.ports.journal.find_all(portion.to_vec(), reply);
+        self.query_owners(core, &keys, Self::owner_polled);
+    }
+
+    /// Drops a coordination that has a new owner. After an error, the next round polls again.
+    fn owner_polled(&mut self, core: &Core, key: SlotKey, owner: Owner) {
+        let Some(entry) = self.table.get(key) else { return };
+        match owner {
+            Owner::Other if writes_no_records(entry) || is_parked(entry) => self.deposed(core, key),
+            Owner::This { messages } if messages > 0 && entry.machine.run().is_some() => {
+                self.step(core, key, Input::Run(RunInput::Notified(messages)));
+            }
+            _ => {}
         }
     }
 
-    /// Drops the coordinations for which the journal has a higher epoch.
-    fn owners_read(&mut self, core: &Core, epochs: Vec<(CoordinationId, u32, u64)>) {
-        for (id, epoch, messages) in epochs {
-            let Some(key) = self.table.recorded(&id) else { continue };
-            let is_replaced = |entry: &Entry| {
-                (writes_no_records(entry) || is_parked(entry)) && entry.machine.epoch() < epoch
-            };
-            if self.table.get(key).is_some_and(is_replaced) {
-                self.deposed(core, key);
-            } else if messages > 0 {
-                self.step_run(core, &id, RunInput::Notified(messages));
-            }
+    /// Asks the journal whether this process still owns these entries.
+    pub(crate) fn query_owners(
+        &self,
+        core: &Core,
+        keys: &[SlotKey],
+        then: fn(&mut Self, &Core, SlotKey, Owner),
+    ) {
+        for batch in keys.chunks(BATCH_SIZE) {
+            let entries = batch.iter().filter_map(|key| Some((*key, self.table.get(*key)?)));
+            let asked: Vec<_> = entries.map(|(key, it)| (key, it.id().clone())).collect();
+            let ids = asked.iter().map(|(_, id)| id.clone()).collect();
+            let reply =
+                core.reply(move |core, found: Result<Vec<StoredCoordination>, JournalError>| {
+                    // The requests are freed here rather than under the engine's lock.
+                    let row = |it: StoredCoordination| {
+                        (it.request.id.clone(), (it.epoch, it.run.map_or(0, |run| run.messages)))
+                    };
+                    let rows: Option<HashMap<_, _>> =
+                        found.ok().map(|found| found.into_iter().map(row).collect());
+                    core.post_work(move |state, core| {
+                        for (key, id) in asked {
+                            let Some(entry) = state.table.get(key) else { continue };
+                            let owner = match rows.as_ref().map(|rows| rows.get(&id).copied()) {
+                                None => Owner::Unknown,
+                                Some(None) => Owner::Absent,
+                                Some(Some((epoch, _))) if epoch > entry.machine.epoch() => {
+                                    Owner::Other
+                                }
+                                Some(Some((_, messages))) => Owner::This { messages },
+                            };
+                            then(state, core, key, owner);
+                        }
+                    });
+                });
+            core.ports.journal.find_states(ids, reply);
         }
     }
+}
+
+impl Core {
+    /// Whether a coordination only waits for code or a store that this process lacks.
+    fn cannot_continue(&self, entry: &Entry) -> bool {
+        let is_foreign = || self.first_store_mismatch(entry).is_some();
+        (entry.machine.is_held() || (entry.machine.is_quiet() && is_foreign()))
+            && entry.machine.run().is_none_or(RunMachine::is_idle)
+    }
+}
+
+/// Who owns an entry's coordination, according to the journal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// This process. A run has received this many messages.
+    This {
+        messages: u64,
+    },
+    Other,
+    /// The journal does not have it.
+    Absent,
+    /// The query has failed.
+    Unknown,
 }
 
 /// How often the journal is polled. Runs younger than this are skipped.
@@ -212,10 +237,10 @@ fn is_parked(entry: &Entry) -> bool {
     let is_queued = entry.queued_keys.is_some()
         && entry.machine.is_quiet()
         && !Bug::OvertakesReplaced.is_planted();
-    (entry.machine.is_parked() || is_queued) && entry.pending_record.is_none()
+    (entry.machine.is_parked() || is_queued) && !entry.progress.is_waiting()
 }
 
 /// Whether this is a workflow run, which writes no record while it waits.
 fn writes_no_records(entry: &Entry) -> bool {
-    entry.machine.run().is_some() && entry.is_recorded() && entry.pending_record.is_none()
+    entry.machine.run().is_some() && entry.is_recorded() && !entry.progress.is_waiting()
 }

@@ -168,7 +168,7 @@ impl Collecting {
         let kind = view.outcome.kind;
         let list = match view.state {
             TransactionState::Committed | TransactionState::Aborted
-                if entry.awaits_decision() || entry.awaits_last_result() =>
+                if entry.progress.awaits_decision() || entry.awaits_last_result() =>
             {
                 return;
             }
@@ -179,7 +179,7 @@ impl Collecting {
             _ if self.reply.is_none() => return,
             // A run may take years.
             _ if entry.machine.run().is_some() => &mut self.report.resumed,
-            _ if !entry.machine.is_quiet() || entry.pending_record.is_some() => return,
+            _ if !entry.machine.is_quiet() || entry.progress.is_waiting() => return,
             _ if matches!(kind, OutcomeKind::Committed | OutcomeKind::Aborted) => {
                 &mut self.report.resumed
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::survey::Awaited;
 use crate::engine::core::Core;
+use crate::engine::departure::Exit;
 use crate::engine::drive::EngineState;
 use crate::engine::recovery::reports::Collector;
 use crate::engine::table::Entry;
@@ -23,14 +24,11 @@ impl EngineState {
     pub(crate) fn journal_rewound(&mut self, core: &Core) {
         let awaited = Awaited::new(core);
         let again = self.table.recorded_entries().flat_map(|it| core.records_of(it)).collect();
-        let ids: Vec<_> = self.table.recorded_entries().map(|it| it.id().clone()).collect();
         self.adopted_conflicts.clear();
         self.key_order.reads.is_stale = true;
         self.orphans.forget_all(core.clock.now());
-        for id in ids {
-            if let Some(key) = self.table.recorded(&id) {
-                self.stop_driving(core, key);
-            }
+        for key in self.table.keys_where(Entry::is_recorded) {
+            self.leave(core, key, Exit::TakenOver);
         }
         // The journal must reject these records, so they precede the request.
         self.flush(core);
@@ -56,7 +54,7 @@ impl Core {
         let begin = Record::Begin { request, owner, epoch, locks: Vec::new(), stores };
         let mut records =
             vec![Append::forced(entry.id().clone(), epoch, entry.begin_time(), begin)];
-        let is_confirmed = entry.pending_record.is_none_or(|it| it.decision.is_none());
+        let is_confirmed = !entry.progress.awaits_decision();
         if entry.machine.view().decision == Some(Decision::Commit) && is_confirmed {
             let decision = Record::Decision {
                 decision: Decision::Commit,

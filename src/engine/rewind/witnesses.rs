@@ -25,8 +25,7 @@ use crate::participants::markers::Attempt;
 use crate::participants::{DeliveryCall, Participant};
 use crate::protocol::DecisionStatus;
 use crate::protocol::reused_id::Begin;
-use crate::protocol::rewind::{Evidence, Owner, Verdict};
-use crate::protocol::two_phase::{COMMITTED_BEFORE, RESOLVED};
+use crate::protocol::rewind::{AbortRule, Evidence, Owner, Verdict};
 
 impl Core {
     /// Looks up an id in these stores, or else in all.
@@ -143,17 +142,11 @@ impl Core {
         }
         let view = entry.machine.view();
         let (code, vote) = (view.outcome.code.as_deref(), view.stores[participant].vote.as_deref());
-        if vote == Some("COMMIT") || code == Some(RESOLVED) {
-            return store.abort(call, reply);
-        }
-        if code == Some(COMMITTED_BEFORE)
-            && (vote == Some("ABORT") || store.abilities().lists_prepared)
-        {
-            // The sweep finds whatever is prepared there.
-            return reply.send(Acknowledgement::Done);
-        }
-        let Some(core) = self.this.upgrade().filter(|it| it.is_suspect()) else {
-            return store.abort(call, reply);
+        let rule = AbortRule::of(code, vote, store.abilities().lists_prepared, self.is_suspect());
+        let core = match (rule, self.this.upgrade()) {
+            (AbortRule::LeaveToSweep, _) => return reply.send(Acknowledgement::Done),
+            (AbortRule::AskWitnesses, Some(core)) => core,
+            _ => return store.abort(call, reply),
         };
         let (request, began) = (Arc::clone(entry.machine.request()), entry.begin_time());
         let store = Arc::clone(store);

@@ -9,7 +9,6 @@
 
 mod unreachable_journal;
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use crate::protocol::stepping_aside::{Dependency, SteppingAside, TICK};
 use self::unreachable_journal::Paused;
 use super::Coordinator;
 use super::core::Core;
+use super::departure::Handover;
 use super::drive::EngineState;
 use super::locks::locking::LOOKUP_MAX;
 use super::planted::Bug;
@@ -38,8 +38,6 @@ const PROBED: &str = "unanimity.probe";
 const DOUBT_AFTER: Duration = Duration::from_secs(1);
 /// How long a new request waits for the journal, including the lookup of its id afterwards.
 const JOURNAL_WAIT: Duration = Duration::from_secs(10);
-/// How long this service refrains from adopting after a handover, in recovery intervals.
-const ADOPTION_DELAY_INTERVALS: u32 = 3;
 /// The most coordinations, and keys of each, that are listed as blocked.
 const LISTED_MAX: usize = 100;
 const KEYS_MAX: usize = 5;
@@ -147,7 +145,7 @@ impl Core {
 /// Whether a coordination can make no progress without this dependency.
 fn is_waiting_for(entry: &Entry, dependency: Dependency) -> bool {
     match dependency {
-        Dependency::Journal => entry.pending_record.is_some(),
+        Dependency::Journal => entry.progress.is_waiting(),
         Dependency::Consensus => {
             let request = entry.machine.request();
             // Unlike a new hop, a resumed one asks the cluster.
@@ -185,7 +183,7 @@ impl EngineState {
         }
         self.aside.is_active = machine.missing().next().is_some();
         core.review_takers();
-        self.review_held(core, now);
+        self.review_deferred(core, now);
         for dependency in machine.reported() {
             let blocked = self.table.recorded_entries().filter(|it| is_waiting_for(it, dependency));
             blocked.take(LISTED_MAX).for_each(|entry| core.note_blocked(entry, dependency));
@@ -206,13 +204,13 @@ impl EngineState {
         }
     }
 
-    /// Handles the result of a probe. The held requests start before any later one.
+    /// Handles the result of a probe. The deferred requests start before any later one.
     fn probed(&mut self, core: &Core, dependency: Dependency, has_succeeded: bool) {
         let was_missing = core.reachability.get().lacks(dependency);
         lock(&core.reachability.0).probed(dependency, has_succeeded);
         if was_missing && has_succeeded {
             tracing::info!("this service can reach {} again", dependency.label());
-            self.review_held(core, core.clock.now());
+            self.review_deferred(core, core.clock.now());
         }
     }
 
@@ -227,7 +225,7 @@ impl EngineState {
                 let has_locks = |it: &Entry| can_orphan && !it.locks.grants.is_empty();
                 can_orphan && self.followers.kept_locks().next().is_some()
                     || entries.any(|it| {
-                        it.pending_record.is_some_and(|record| is_old(record.at))
+                        it.progress.waiting_since().is_some_and(is_old)
                             || has_locks(it) && is_old(it.machine.began_at())
                     })
             }
@@ -248,7 +246,7 @@ impl EngineState {
 
     /// Makes a new request wait without locks if it needs a missing dependency. Returns whether it
     /// has. A request that needs the lock server has no locks anyway.
-    pub(crate) fn holds_request(&mut self, core: &Core, key: SlotKey) -> bool {
+    pub(crate) fn defers_request(&mut self, core: &Core, key: SlotKey) -> bool {
         let Some(entry) = self.table.get(key).filter(|_| self.aside.is_active) else {
             return false;
         };
@@ -259,7 +257,7 @@ impl EngineState {
         let may_wait = entry.origin.read_locks.is_empty()
             && self.permits.queued() < core.ports.options.queued_max;
         let message = core.aside_message(entry).unwrap_or_default();
-        self.hold_in_queue(key);
+        self.defer_in_queue(key);
         if !may_wait {
             self.abort_queued(core, key, NOT_STARTED, message);
         }
@@ -282,8 +280,8 @@ impl EngineState {
 
     /// Starts the waiting requests whose dependencies have returned, and rejects those that have
     /// waited long enough, or that are queued with locks.
-    fn review_held(&mut self, core: &Core, now: Timestamp) {
-        for key in self.take_held() {
+    fn review_deferred(&mut self, core: &Core, now: Timestamp) {
+        for key in self.take_deferred() {
             let Some(entry) = self.table.get(key).filter(|it| it.is_queued()) else { continue };
             let waited = now.since(entry.machine.began_at());
             match core.missing_for(entry) {
@@ -293,9 +291,9 @@ impl EngineState {
                 }
                 Some(Dependency::Journal | Dependency::Consensus) => {
                     self.leave_queue(key);
-                    self.hold_in_queue(key);
+                    self.defer_in_queue(key);
                 }
-                _ => self.start_held(core, key),
+                _ => self.start_deferred(core, key),
             }
         }
         if !self.aside.is_active {
@@ -309,7 +307,7 @@ impl EngineState {
         }
     }
 
-    fn start_held(&mut self, core: &Core, key: SlotKey) {
+    fn start_deferred(&mut self, core: &Core, key: SlotKey) {
         self.leave_queue(key);
         let Some(entry) = self.table.get_mut(key) else { return };
         // The wait must not use up the time for the locks and the first phase. The caller still
@@ -329,23 +327,14 @@ impl EngineState {
 
     /// Hands over the coordinations that only wait for this dependency.
     fn hand_over_blocked(&mut self, core: &Core, dependency: Dependency) {
-        let is_free = |entry: &&Entry| {
+        let is_blocked = |entry: &Entry| {
             entry.machine.run().is_none()
-                && entry.calls == 0
-                && entry.pending_record.is_none()
-                && entry.pending_effects.is_empty()
                 && is_waiting_for(entry, dependency)
                 && core.is_relieved_of(&entry.machine.request().stores)
         };
-        let free = self.table.recorded_entries().filter(is_free);
-        let requests: Vec<_> = free.map(|entry| Arc::clone(entry.machine.request())).collect();
-        for request in requests {
-            let Some(key) = self.table.recorded(&request.id) else { continue };
+        for request in self.hand_over_all(core, Handover::Unable, is_blocked) {
             let label = dependency.label();
             tracing::warn!(coordination = %request.id, "handing it over, for lack of {label}");
-            self.hand_over(core, key);
-            let delay = core.ports.options.recovery_interval * ADOPTION_DELAY_INTERVALS;
-            core.adopts_from.store((core.clock.now() + delay).0, Ordering::Relaxed);
             if request.kind == CoordinationType::TwoPhaseCommit {
                 // Only this process may be able to reach what it has prepared.
                 core.deliver_for_successor(request);

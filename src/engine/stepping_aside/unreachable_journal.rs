@@ -2,7 +2,7 @@
 //!
 //! Such a service can record no handover, but the others take over because its heartbeats have
 //! stopped. It therefore pauses each coordination that has locks, waits for the calls in progress,
-//! and orphans the locks. To the rest of the engine, a pause looks like a slow record.
+//! and orphans the locks.
 //!
 //! Invariants: no lock becomes free here; only a service that has read the end record releases an
 //! orphan. A paused coordination continues only once the journal has shown that it has no new
@@ -11,10 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::reply::Reply;
-use crate::journal::{Answer, JournalError, StoredCoordination};
 use crate::locks::{Grant, LockError, LockId, LockManager, RequesterId};
 use crate::model::ids::CoordinationId;
-use crate::model::record::Durability;
 use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
 use crate::protocol::lock_plan::PlannedLock;
@@ -23,41 +21,20 @@ use crate::protocol::stepping_aside::Dependency;
 use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
 use crate::engine::planted::Bug;
-use crate::engine::table::{Entry, PendingRecord, SlotKey};
-
-/// The number of coordinations read per query.
-const BATCH_SIZE: usize = 250;
+use crate::engine::progress::Hold;
+use crate::engine::recovery::handover::Owner;
+use crate::engine::table::{Entry, SlotKey};
 
 /// The paused coordinations.
 #[derive(Default)]
 pub(crate) struct Paused {
-    entries: BTreeMap<SlotKey, Pause>,
+    /// Those whose owner must be queried once the journal has returned.
+    unconfirmed: BTreeSet<SlotKey>,
     /// The locks that were orphaned during this outage.
     orphaned: BTreeSet<LockId>,
 }
 
-struct Pause {
-    /// Whether the pending record is a real one.
-    has_record: bool,
-    /// The journal's response to that record.
-    answer: Option<Answer>,
-    /// Whether a query for its owner is in flight.
-    is_queried: bool,
-}
-
 impl Paused {
-    /// Keeps a response that would let a paused coordination continue, and returns any other. The
-    /// record may have been written before a takeover, and only confirmed after it.
-    pub(crate) fn filter(&mut self, key: SlotKey, answer: Answer) -> Option<Answer> {
-        match (self.entries.get_mut(&key), &answer) {
-            (Some(pause), Answer::Recorded | Answer::Appended { .. } | Answer::Decided(_)) => {
-                pause.answer = Some(answer);
-                None
-            }
-            _ => Some(answer),
-        }
-    }
-
     /// Orphans these locks. Returns whether any of them was not orphaned yet.
     fn orphan(&mut self, manager: &dyn LockManager, id: &CoordinationId, grants: &[Grant]) -> bool {
         let (requester, count) = (RequesterId::from(id), self.orphaned.len());
@@ -74,11 +51,12 @@ impl Paused {
     /// Pauses a coordination if necessary. Returns whether it starts no more calls that need locks.
     fn pause(&mut self, key: SlotKey, entry: &mut Entry, now: Timestamp) -> bool {
         // A begin record is followed by a check of the locks.
-        if self.entries.contains_key(&key) || !entry.is_recorded() {
-            return entry.locks.ticket.is_none() && entry.pending_record.is_some();
+        if entry.progress.has_hold(Hold::JournalUnreachable) || !entry.is_recorded() {
+            return entry.locks.ticket.is_none() && entry.progress.is_waiting();
         }
-        let has_record = entry.pending_record.is_some();
-        if !has_record && entry.machine.request().kind == CoordinationType::TwoPhaseCommit {
+        if !entry.progress.is_writing()
+            && entry.machine.request().kind == CoordinationType::TwoPhaseCommit
+        {
             if entry.machine.view().decision.is_some() {
                 return true;
             }
@@ -87,17 +65,8 @@ impl Paused {
                 return false;
             }
         }
-        entry.pending_record.get_or_insert(PendingRecord {
-            durability: Durability::Forced,
-            is_begin: false,
-            is_end: false,
-            is_handover: false,
-            decision: None,
-            sequence: 0,
-            kind: "adopted",
-            at: now,
-        });
-        self.entries.insert(key, Pause { has_record, answer: None, is_queried: false });
+        entry.progress.hold(Hold::JournalUnreachable, now);
+        self.unconfirmed.insert(key);
         true
     }
 }
@@ -122,13 +91,9 @@ impl EngineState {
         let Some(manager) = manager.filter(|it| it.orphans_on_request()) else {
             return;
         };
-        let has_locks = |entry: &&Entry| {
-            !entry.locks.grants.is_empty()
-                && entry.machine.run().is_none()
-                && entry.chain.is_empty()
-        };
-        let entries = self.table.entries().filter(has_locks);
-        let keys: Vec<SlotKey> = entries.filter_map(|it| self.table.slot_of(it.id())).collect();
+        let has_locks =
+            |entry: &Entry| !entry.locks.grants.is_empty() && entry.machine.run().is_none();
+        let keys = self.table.keys_where(has_locks);
         let paused = &mut self.aside.paused;
         for key in keys {
             let Some(entry) = self.table.get_mut(key) else { continue };
@@ -137,7 +102,7 @@ impl EngineState {
                 continue;
             }
             if paused.pause(key, entry, core.clock.now())
-                && entry.calls == 0
+                && !entry.progress.has_calls()
                 && paused.orphan(manager, entry.id(), &entry.locks.grants)
             {
                 entry.locks.has_lost = true;
@@ -152,49 +117,27 @@ impl EngineState {
 
     /// Asks the journal, which has returned, who owns the paused coordinations.
     pub(super) fn confirm_paused(&mut self, core: &Core) {
-        let Self { aside, table, .. } = self;
-        aside.paused.orphaned.clear();
-        aside.paused.entries.retain(|key, _| table.get(*key).is_some());
-        let mut due = Vec::new();
-        for (key, pause) in &mut aside.paused.entries {
-            if !std::mem::replace(&mut pause.is_queried, true) {
-                due.extend(table.get(*key).map(|entry| (*key, entry.id().clone())));
-            }
-        }
-        for batch in due.chunks(BATCH_SIZE) {
-            let (keys, ids): (Vec<SlotKey>, Vec<CoordinationId>) = batch.iter().cloned().unzip();
-            let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                core.post_work(move |state, core| {
-                    for key in keys {
-                        state.owner_found(core, key, found.as_deref().ok());
-                    }
-                });
-            });
-            core.ports.journal.find_states(ids, reply);
-        }
+        self.aside.paused.orphaned.clear();
+        let keys = Vec::from_iter(std::mem::take(&mut self.aside.paused.unconfirmed));
+        self.query_owners(core, &keys, Self::owner_found);
     }
 
-    fn owner_found(&mut self, core: &Core, key: SlotKey, found: Option<&[StoredCoordination]>) {
-        let Some(mut pause) = self.aside.paused.entries.remove(&key) else { return };
+    fn owner_found(&mut self, core: &Core, key: SlotKey, owner: Owner) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let is_back = !core.reachability.get().lacks(Dependency::Journal);
-        let Some(found) = found.filter(|_| is_back) else {
-            pause.is_queried = false;
-            self.aside.paused.entries.insert(key, pause);
+        if owner == Owner::Unknown || core.reachability.get().lacks(Dependency::Journal) {
+            self.aside.paused.unconfirmed.insert(key);
             return;
-        };
-        let stored = found.iter().find(|it| it.request.id == *entry.id());
-        if stored.is_none_or(|it| it.epoch > entry.machine.epoch()) {
+        }
+        if !matches!(owner, Owner::This { .. }) {
             return self.deposed(core, key);
         }
         core.lock_again(key, entry);
-        if !pause.has_record {
-            entry.pending_record = None;
+        if let Some(answer) = entry.progress.release(Hold::JournalUnreachable) {
+            core.post(Message::JournalAnswered(vec![(key.token(), answer)]));
+        } else if !entry.progress.is_waiting() {
             entry.release_postponed(core);
             self.pump(core, key);
             self.reports.update(&self.table, key);
-        } else if let Some(answer) = pause.answer {
-            core.post(Message::JournalAnswered(vec![(key.token(), answer)]));
         }
     }
 }

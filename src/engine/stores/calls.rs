@@ -242,7 +242,7 @@ impl EngineState {
             // The next process will try it, and will alert if it cannot run it either.
             return self.close_when_idle();
         }
-        if entry.machine.is_held() && !self.handover.hold(core.clock.now(), entry.id(), &message) {
+        if entry.machine.is_held() && !self.offers.add(core.clock.now(), entry.id(), &message) {
             // The alert was already raised when this process last owned the coordination.
             return;
         }

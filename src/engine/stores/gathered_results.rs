@@ -12,18 +12,11 @@ use crate::protocol::eventual::write_results_together;
 
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
+use crate::engine::progress::Hold;
 use crate::engine::table::SlotKey;
 
 /// About as long as a write to the journal takes.
 const WAIT: Duration = Duration::from_millis(2);
-
-/// The responses that a machine has not received yet.
-#[derive(Default)]
-pub(crate) struct Gathered {
-    responses: Vec<Input>,
-    /// Whether the machine is receiving them, so that its effects must wait.
-    pub(crate) is_releasing: bool,
-}
 
 impl EngineState {
     /// Passes an input to a machine, unless it is a result that others may soon follow.
@@ -32,14 +25,14 @@ impl EngineState {
         else {
             return self.machine_input(core, key, input);
         };
-        let waits = entry.calls > 0
+        let waits = entry.progress.has_calls()
             && entry.machine.request().kind == CoordinationType::EventualConsistency
             && matches!(answer, StepAnswer::Done { .. });
-        let is_first = entry.gathered.responses.is_empty();
+        let is_first = entry.gathered.is_empty();
         if is_first && !waits {
             return self.machine_input(core, key, input);
         }
-        entry.gathered.responses.push(input);
+        entry.gathered.push(input);
         if !waits {
             self.release_results(core, key);
         } else if is_first {
@@ -51,18 +44,18 @@ impl EngineState {
 
     fn release_results(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let responses = std::mem::take(&mut entry.gathered.responses);
+        let responses = std::mem::take(&mut entry.gathered);
         if responses.is_empty() {
             return;
         }
-        entry.gathered.is_releasing = true;
-        let earlier = entry.pending_effects.len();
+        entry.progress.hold(Hold::GatheringResults, core.clock.now());
+        let earlier = entry.progress.effects_mut().len();
         for input in responses {
             self.machine_input(core, key, input);
         }
         let Some(entry) = self.table.get_mut(key) else { return };
-        entry.gathered.is_releasing = false;
-        write_results_together(&mut entry.pending_effects.make_contiguous()[earlier..]);
+        entry.progress.release(Hold::GatheringResults);
+        write_results_together(&mut entry.progress.effects_mut().make_contiguous()[earlier..]);
         self.effects(core, key, Vec::new());
     }
 }

@@ -29,7 +29,8 @@ use crate::engine::Found;
 use crate::engine::core::{Core, Message};
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
-use crate::engine::table::{PendingRecord, SlotKey};
+use crate::engine::progress::Link;
+use crate::engine::table::SlotKey;
 
 static DROPPED_ID: LazyLock<CoordinationId> = LazyLock::new(|| queue_id(DROPPED));
 
@@ -117,12 +118,12 @@ impl EngineState {
         let Some(entry) = self.table.get_mut(key).filter(|it| it.machine.run().is_some()) else {
             return;
         };
-        let length = chain_length(entry.pending_effects.iter());
+        let length = chain_length(entry.progress.effects_mut().iter());
         if length == 0 || !core.writes_chains() {
             return;
         }
-        let effects: Vec<Effect> = entry.pending_effects.drain(..length).collect();
-        let (first, chained_from) = (entry.pending_record.take(), self.outgoing.len());
+        let effects: Vec<Effect> = entry.progress.effects_mut().drain(..length).collect();
+        let (first, chained_from) = (entry.progress.take_record(), self.outgoing.len());
         let mut links = Vec::with_capacity(length);
         for effect in effects {
             links.extend(match effect {
@@ -130,7 +131,7 @@ impl EngineState {
                     self.record(core, key, record, durability);
                     self.table
                         .get_mut(key)
-                        .and_then(|it| it.pending_record.take())
+                        .and_then(|it| it.progress.take_record())
                         .map(Link::Record)
                 }
                 Effect::Run(RunEffect::Send(outgoing)) => {
@@ -140,8 +141,9 @@ impl EngineState {
             });
         }
         self.chained.extend(chained_from..self.outgoing.len());
-        if let Some(entry) = self.table.get_mut(key) {
-            (entry.pending_record, entry.chain) = (first, links.into());
+        if let (Some(entry), Some(first)) = (self.table.get_mut(key), first) {
+            entry.progress.await_record(first);
+            entry.progress.set_chain(links.into());
         }
     }
 }
@@ -302,16 +304,6 @@ impl Core {
 
 /// The size of the batches that may follow the first record of a chain, which is never split.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// What is left to do for an effect in a chain, once the previous ones are done.
-pub(crate) enum Link {
-    /// Execute it.
-    Effect(Effect),
-    /// Wait for the response to its record.
-    Record(PendingRecord),
-    /// Let the machine have the responses to its messages.
-    Messages(Sending),
-}
 
 /// The number of leading effects up to the last write that can join a chain.
 fn chain_length<'a>(effects: impl Iterator<Item = &'a Effect>) -> usize {

@@ -34,12 +34,14 @@ use crate::protocol::workflow::{
 use super::placeholders::Backlog;
 use crate::engine::Coordinator;
 use crate::engine::core::{Core, Message};
+use crate::engine::departure::Exit;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
+use crate::engine::progress::Standing;
 use crate::engine::recovery::reports::Collector;
 use crate::engine::stores::calls::failpoint_subject;
 use crate::engine::table::{Entry, SlotKey};
-use crate::engine::visibility::{Lookup, Standing};
+use crate::engine::visibility::Lookup;
 
 /// The difference between the wall clock and the engine's from which runs are told about it.
 const CLOCK_DRIFT_MAX: u64 = 500_000;
@@ -358,7 +360,7 @@ impl Core {
         if entry.machine.run().is_some()
             && let Some(worker) = self.worker_of(entry.machine.request())
         {
-            if !entry.pending_effects.is_empty() || !entry.chain.is_empty() {
+            if entry.progress.has_effects() {
                 // A record was rejected, so the run's result may differ from the function's.
                 worker.evict(key.token());
             }
@@ -414,7 +416,7 @@ impl EngineState {
             (RunEffect::Warn(message), _) => {
                 tracing::warn!(target: "unanimity::workflows", "{message}");
             }
-            (RunEffect::Leave, _) => self.stop_driving(core, key),
+            (RunEffect::Leave, _) => self.leave(core, key, Exit::TakenOver),
             (_, None) => {}
             (RunEffect::Activate(number, activation), Some(worker)) => {
                 let reply = core.run_reply(key, move |reply| RunInput::Replied(number, reply));
@@ -431,7 +433,7 @@ impl EngineState {
         let (Some(entry), Some(runs)) = (self.table.get_mut(key), core.ports.journal.runs()) else {
             return;
         };
-        entry.standing = Standing::Beginning;
+        entry.progress.set_standing(Standing::Beginning);
         // After an error, the begin record is written first, and reports its own.
         let checked = |found: Result<bool, JournalError>| RunInput::IdChecked(found == Ok(true));
         runs.is_unused(entry.id().clone(), core.run_reply(key, checked));
@@ -440,7 +442,7 @@ impl EngineState {
     /// Makes a run write a begin record that it is holding back, so that a message can follow it.
     pub(crate) fn hasten_begin(&mut self, core: &Core, id: &CoordinationId) {
         if let Lookup::Beginning(key) = self.table.lookup(id)
-            && self.table.get(key).is_some_and(|entry| entry.pending_record.is_none())
+            && self.table.get(key).is_some_and(|entry| !entry.progress.is_waiting())
         {
             self.step_run(core, id, RunInput::Notified(1));
         }
@@ -482,7 +484,7 @@ impl EngineState {
         let mut rest = RunsAtRest { is_idle, next_due: None };
         for entry in self.table.entries() {
             if let Some(run) = entry.machine.run() {
-                rest.is_idle &= run.is_idle() && entry.pending_record.is_none();
+                rest.is_idle &= run.is_idle() && !entry.progress.is_waiting();
                 rest.next_due = rest.next_due.into_iter().chain(run.next_due()).min();
             }
         }

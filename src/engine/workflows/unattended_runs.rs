@@ -24,6 +24,7 @@ use crate::protocol::workflow::dispatch::{Progress, Remedy, Roster, Watchdog};
 use crate::protocol::workflow::{Role, RunMachine};
 
 use crate::engine::core::{Core, Message};
+use crate::engine::departure::Handover;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
 use crate::engine::recovery::reports::Collector;
@@ -210,26 +211,11 @@ impl EngineState {
 
     /// Hands over the parked runs whose workflows have a process again.
     pub(crate) fn relieve_stewards(&mut self, core: &Core, roster: &Roster) {
-        self.hand_over_runs(core, |run| {
+        let is_served = |run: &dyn RunMachine| {
             run.role() != Role::Executor
                 && run.status().state == RunState::Parked
                 && workflow_of(&run.request().stores[0]).is_some_and(|it| roster.has(it))
-        });
-    }
-
-    /// Hands over the chosen runs and dispatchers, except those with work in progress.
-    pub(crate) fn hand_over_runs(
-        &mut self,
-        core: &Core,
-        is_chosen: impl Fn(&dyn RunMachine) -> bool,
-    ) {
-        let free = self.table.entries().filter(|entry| {
-            entry.machine.run().is_some_and(|run| is_chosen(run) && run.can_hand_over())
-                && entry.pending_record.is_none()
-                && entry.pending_effects.is_empty()
-        });
-        for key in free.filter_map(|entry| self.table.recorded(entry.id())).collect::<Vec<_>>() {
-            self.hand_over(core, key);
-        }
+        };
+        self.hand_over_all(core, Handover::Voluntary, |it| it.machine.run().is_some_and(is_served));
     }
 }

@@ -62,7 +62,7 @@ struct Load {
     /// The number of coordinations that are waiting for the store without a permit.
     lent: usize,
     /// Queued coordinations that are held back because this store is full.
-    held_back: VecDeque<SlotKey>,
+    crowded_out: VecDeque<SlotKey>,
 }
 
 /// The permit counts and the queue.
@@ -84,7 +84,7 @@ pub(crate) struct Permits {
     queued: usize,
     queue: VecDeque<SlotKey>,
     /// Queued coordinations that wait for a missing dependency (`stepping_aside`).
-    held: Vec<SlotKey>,
+    deferred: Vec<SlotKey>,
     /// The load on each store, by store index.
     loads: Vec<Load>,
 }
@@ -142,19 +142,19 @@ impl Permits {
 
     /// Moves held-back coordinations back to the queue: as many as the store has room for, or all
     /// of them if it is responding again.
-    fn release_held_back(&mut self, store: usize, permits: usize) {
+    fn requeue_crowded_out(&mut self, store: usize, permits: usize) {
         let load = self.load(store);
         let room = permits.saturating_sub(load.running + load.lent);
-        let count = if load.lent == 0 { usize::MAX } else { room }.min(load.held_back.len());
-        for key in load.held_back.drain(..count).collect::<Vec<_>>().into_iter().rev() {
+        let count = if load.lent == 0 { usize::MAX } else { room }.min(load.crowded_out.len());
+        for key in load.crowded_out.drain(..count).collect::<Vec<_>>().into_iter().rev() {
             self.queue.push_front(key);
         }
     }
 
     /// Whether most keys in the queues are stale.
     fn is_mostly_stale(&self) -> bool {
-        let held_back: usize = self.loads.iter().map(|load| load.held_back.len()).sum();
-        self.queue.len() + held_back > 2 * self.queued + 64
+        let crowded_out: usize = self.loads.iter().map(|load| load.crowded_out.len()).sum();
+        self.queue.len() + crowded_out > 2 * self.queued + 64
     }
 
     /// Adds a permit holder to the load of its stores.
@@ -175,7 +175,7 @@ impl Permits {
         self.stalled -= stores.len();
         for store in stores {
             self.load(*store).lent -= 1;
-            self.release_held_back(*store, permits);
+            self.requeue_crowded_out(*store, permits);
         }
     }
 
@@ -183,7 +183,7 @@ impl Permits {
     fn remove_load(&mut self, stores: impl Iterator<Item = usize>, permits: usize) {
         for store in stores {
             self.load(store).running -= 1;
-            self.release_held_back(store, permits);
+            self.requeue_crowded_out(store, permits);
         }
     }
 }
@@ -343,7 +343,7 @@ impl EngineState {
             };
             let stores = self.slow_stores(core, entry.machine.request());
             if let Some(store) = self.permits.full_store(&stores, permits) {
-                self.permits.load(store).held_back.push_back(next);
+                self.permits.load(store).crowded_out.push_back(next);
                 continue;
             }
             self.permits.queued -= 1;
@@ -360,32 +360,32 @@ impl EngineState {
         // instead.
         if self.permits.is_mostly_stale() {
             let Self { table, permits, .. } = self;
-            let held_back = permits.loads.iter_mut().map(|load| &mut load.held_back);
-            for queue in held_back.chain([&mut permits.queue]) {
+            let crowded_out = permits.loads.iter_mut().map(|load| &mut load.crowded_out);
+            for queue in crowded_out.chain([&mut permits.queue]) {
                 queue.retain(|key| table.get(*key).is_some_and(Entry::is_queued));
             }
         }
     }
 
     /// Queues a request that must not start, even if a permit is free.
-    pub(crate) fn hold_in_queue(&mut self, key: SlotKey) {
+    pub(crate) fn defer_in_queue(&mut self, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.permit = Permit::Queued;
         let deadline = entry.machine.began_at() + entry.machine.request().timeout;
         self.table.set_timer(key, Some(deadline));
         self.permits.queued += 1;
-        self.permits.held.push(key);
+        self.permits.deferred.push(key);
     }
 
-    /// Takes the keys of those requests. The caller must start, abort or hold each again.
-    pub(crate) fn take_held(&mut self) -> Vec<SlotKey> {
-        mem::take(&mut self.permits.held)
+    /// Takes the keys of those requests. The caller must start, abort or defer each again.
+    pub(crate) fn take_deferred(&mut self) -> Vec<SlotKey> {
+        mem::take(&mut self.permits.deferred)
     }
 
     /// The queued coordinations, in order.
     pub(crate) fn queued_keys(&self) -> Vec<SlotKey> {
-        let held_back = self.permits.loads.iter().flat_map(|load| &load.held_back);
-        let all = held_back.chain(&self.permits.queue).chain(&self.permits.held).copied();
+        let crowded_out = self.permits.loads.iter().flat_map(|load| &load.crowded_out);
+        let all = crowded_out.chain(&self.permits.queue).chain(&self.permits.deferred).copied();
         all.filter(|key| self.table.get(*key).is_some_and(Entry::is_queued)).collect()
     }
 

@@ -65,8 +65,8 @@ impl Entry {
         let kind = self.machine.request().kind;
         kind != CoordinationType::TwoPhaseCommit
             && self.permit == Permit::Taken
-            && self.calls == 0
-            && self.pending_record.is_none()
+            && !self.progress.has_calls()
+            && !self.progress.is_waiting()
             && self.is_recorded()
             && (!calls_steps(kind) || self.machine.is_quiet() || self.has_calls_awaiting_locks())
     }

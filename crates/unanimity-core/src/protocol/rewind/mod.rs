@@ -8,11 +8,13 @@
 //! Nothing is rolled back while a store has a marker that the journal cannot account for. A marker
 //! that names no attempt raises no alarm, and is never taken for that of a removed coordination.
 
+mod aborts;
 mod lost;
 mod notes;
 #[cfg(test)]
 mod simulation_test;
 
+pub use self::aborts::AbortRule;
 pub use self::lost::{LostCommit, LostCommits};
 pub use self::notes::{Loss, NoteChange, Notes};
 
