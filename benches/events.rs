@@ -87,6 +87,7 @@ impl Writer {
         let request = Arc::new(request.expect("is a good request"));
         let owner = self.journal.instance().clone();
         let outcome = Outcome {
+            failure: None,
             kind: OutcomeKind::Committed,
             state: TransactionState::Committed,
             code: None,

@@ -83,6 +83,7 @@ impl Callers {
 
     fn end(number: u64) -> Append {
         let outcome = Outcome {
+            failure: None,
             kind: OutcomeKind::Committed,
             state: TransactionState::Committed,
             code: None,

@@ -46,7 +46,8 @@ PAGES = (
         "Runs transactions, and reports their status.",
         _names(
             "unanimity",
-            "CoordinationService Transaction CoordinationRequest CoordinationResult Outcome "
+            "CoordinationService Transaction CoordinationRequest CoordinationResult Failure "
+            "Outcome "
             "TransactionState CoordinationType CoordinationPlan StorePart CoordinationContext "
             "ICoordinationService",
         )

@@ -36,6 +36,7 @@ fn end(number: u64) -> Record {
         attempts: 1,
     };
     let outcome = Outcome {
+        failure: None,
         kind: OutcomeKind::Committed,
         state: TransactionState::Committed,
         code: None,

@@ -42,6 +42,7 @@ from ._types import (
     CoordinationRequest,
     CoordinationResult,
     CoordinationType,
+    Failure,
     LockType,
     Outcome,
     TransactionState,
@@ -134,6 +135,7 @@ __all__ = [
     "Outcome",
     "CoordinationRequest",
     "CoordinationResult",
+    "Failure",
     "CoordinationContext",
     # the service
     "ICoordinationService",

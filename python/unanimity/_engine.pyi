@@ -289,7 +289,7 @@ class NativeStore:
     def prepare(
         self,
         bridge: Bridge,
-        future: Future[tuple[str, str | None]],
+        future: Future[tuple[str, str | None, object]],
         transaction_id: str,
         operations: Sequence[Mapping[str, Any]],
         timeout: float,
@@ -304,7 +304,7 @@ class NativeStore:
     def execute(
         self,
         bridge: Bridge,
-        future: Future[tuple[str, Any, str | None, bool]],
+        future: Future[tuple[str, Any, str | None, bool, object]],
         transaction_id: str,
         operation: Mapping[str, Any],
         results: Mapping[str, Any],

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
-    from ._types import CoordinationResult
+    from ._types import CoordinationResult, Failure
 
 
 @dataclass(frozen=True)
@@ -88,6 +88,8 @@ class UnanimityError(Exception):
 
     default_code: ClassVar[str] = "error"
     default_retryable: ClassVar[bool] = False
+    failure: Failure | None = None
+    """What has failed, if the error was raised for the result of a coordination."""
 
     def __init__(
         self,
@@ -450,6 +452,8 @@ class TransactionError(UnanimityError):
             hint=hint,
         )
         self.result = result
+        if result is not None and result.failure is not None:
+            self.failure, self.store = result.failure, store or result.failure.store
 
 
 class TransactionAborted(TransactionError):

@@ -7,7 +7,7 @@ field order, defaults and enum values are part of the public API.
 from __future__ import annotations
 
 import re
-from dataclasses import MISSING, Field, dataclass, field, fields
+from dataclasses import MISSING, Field, asdict, dataclass, field, fields
 from datetime import datetime, timedelta
 from enum import Enum
 from inspect import get_annotations
@@ -238,6 +238,42 @@ class CoordinationRequest:
         _allow_required_fields(cls)
 
 
+@dataclass(frozen=True)
+class Failure:
+    """Why a coordination has not succeeded, from `result.failure` or `error.failure`.
+
+    It is recorded with the outcome, so a repeated request and `get_coordination_status` return an
+    equal one, in any process.
+
+    Attributes:
+        kind: The class of the failure, such as "condition", "constraint", "veto", "lock_timeout" or
+            "outage". These names are stable, and the reference of errors lists all of them.
+        is_temporary: Whether a new attempt can succeed without a change to the request or the data.
+        store: The store in which the failure arose, or None.
+        operation_id: The id of the operation that has failed, or None if that is not known.
+        sqlstate: The SQLSTATE that PostgreSQL or MySQL has reported, or None.
+        server_code: MySQL's error number or SQLite's extended result code, or None.
+        reason: For the kind "veto", the reason that the store has given. Otherwise None.
+
+    Examples:
+        >>> request = CoordinationRequest(
+        ...     "lamp-1", CoordinationType.TWO_PHASE_COMMIT, ["stock"],
+        ...     [{"store": "stock", "type": "check", "key": "lamp", "exists": True}],
+        ... )
+        >>> failure = (await memory_service(["stock"]).coordinate_transaction(request)).failure
+        >>> failure.kind, failure.store, failure.operation_id, failure.is_temporary
+        ('condition', 'stock', 'lamp-1:0', False)
+    """
+
+    kind: str
+    is_temporary: bool
+    store: str | None = None
+    operation_id: str | None = None
+    sqlstate: str | None = None
+    server_code: int | None = None
+    reason: str | None = None
+
+
 @dataclass
 class CoordinationResult(Viewed):
     """The result of a coordination, or its current state if it is still running.
@@ -286,11 +322,14 @@ class CoordinationResult(Viewed):
     If the code starts with "request.", the request was rejected before it began.
     """
     results: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
-    """The output of statements with RETURNING in a two-phase commit, by operation id.
+    """The results of a saga's steps, or the output of statements with RETURNING, by operation id.
 
-    Each value is a dict with "rows_affected" and "rows". Only the call that ran the statements
-    receives this output; a repeated request does not.
+    The result of a statement is a dict with "rows_affected" and "rows". A saga has its results once
+    its state is `COMMITTED`, also for a repeated request. In a two-phase commit, only the call that
+    ran the statements receives their output.
     """
+    failure: Failure | None = field(default=None, repr=False, compare=False, kw_only=True)
+    """What has failed. It is None after a commit, and while the outcome is unknown."""
 
     # The engine sets this flag if the result is from an earlier request with the same id.
     _is_repeated = False
@@ -325,28 +364,28 @@ class CoordinationResult(Viewed):
         outcome = self.outcome
         if outcome is Outcome.COMMITTED:
             return self
-        retryable = _RETRYABLE.get(self.code or "")
-        if self.code == "request.lock_lost":
-            raise LockLost(self.error_message or "", coordination_id=self.coordination_id)
+        code, failure = self.code or "", self.failure
+        retryable = _RETRYABLE.get(code, None if failure is None else failure.is_temporary)
         if outcome is Outcome.REFUSED:
-            raise InvalidRequest(
+            rejection = (LockLost if code == "request.lock_lost" else InvalidRequest)(
                 self.error_message or "the request was rejected",
-                code=self.code,
+                code=None if code == "request.lock_lost" else self.code,
                 coordination_id=self.coordination_id,
+                store=None if failure is None else failure.store,
                 retryable=retryable,
-                hint=_HINTS.get(self.code or ""),
+                hint=_HINTS.get(code),
             )
+            rejection.failure = failure
+            raise rejection
         error = _ERRORS[outcome]
         message = self.error_message or f"{self.coordination_id} is {self.final_state.value}"
         hint = None
-        if outcome is Outcome.ABORTED and retryable is None:
+        if outcome is Outcome.ABORTED and code not in _RETRYABLE:
             if self._is_repeated:
                 retryable, hint = False, _STAYS_ABORTED
-            elif self.code != "transaction.aborted.version" and not _INVALID_OPERATION.search(
-                message
-            ):
+            elif failure is None or failure.kind not in ("version", "rejected"):
                 # In the excluded cases, the message already says what to do.
-                is_free = self.code in LEAVES_ID_FREE or self.__dict__.get("_is_id_free")
+                is_free = code in LEAVES_ID_FREE or self.__dict__.get("_is_id_free")
                 hint = _SAME_ID if is_free else _ANOTHER_ID
         # Chain the exception from an in-process store, if any, to preserve its traceback.
         raise error(message, result=self, retryable=retryable, hint=hint) from self.__dict__.get(
@@ -378,9 +417,12 @@ class CoordinationResult(Viewed):
         ]
         if self.code:
             rows.append(("code", self.code))
+        if self.failure is not None:
+            rows.append(("failure", self.failure.kind))
         if self.error_message:
             rows.append(("message", self.error_message))
         values = {one.name: getattr(self, one.name) for one in fields(self)}
+        values["failure"] = None if self.failure is None else asdict(self.failure)
         return View("", {**values, "outcome": self.outcome}, (Facts(rows),))
 
 
@@ -400,13 +442,6 @@ LEAVES_ID_FREE = frozenset(
         *("lock_timeout", "deadlock", "locks_unavailable"),
         *("queue", "closed", "unseen_repair"),
     )
-)
-# Matches a store's message about an invalid operation, such as one without a key, which a retry
-# cannot fix. Journals still contain the wording of earlier releases, so it is matched too.
-_INVALID_OPERATION = re.compile(
-    r"has the (unknown )?type '|has no '\w+'[;,] |has no operation '|has (an )?invalid '"
-    r"|of type [\w.]+; |\bmust ([^;]*, got|have the form|be a list) "
-    r"|; (give|pass|use a|use None|set '\w+') "
 )
 _SAME_ID = "to try again, repeat the request with the same id"
 _HINTS = {

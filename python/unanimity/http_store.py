@@ -33,6 +33,7 @@ from ._stores import (
     PrepareRequest,
     PrepareResult,
 )
+from ._stores.answers import with_failure
 from ._stores.http_app import StoreApp, store_app
 from ._stores.http_connections import Connections
 from ._stores.http_protocol import (
@@ -54,6 +55,8 @@ _BACKOFF_SECONDS_MAX = 1.0
 # Statuses from proxies and other intermediaries. 500 is not retried: it means that the store
 # raised.
 _RETRIED = (429, 502, 503, 504)
+
+_REJECTED = ("rejected", None, None, None, None)
 
 
 class HttpStore(IStorageStore):
@@ -239,9 +242,10 @@ class HttpStore(IStorageStore):
     def _rejection(self, method: str, reason: str) -> Any:
         """Return a rejection, for a request that definitely had no effect."""
         if method == "prepare":
-            return PrepareResult(self.store_name, "ABORT", reason)
+            return with_failure(PrepareResult(self.store_name, "ABORT", reason), _REJECTED)
         if method in ("execute", "compensate"):
-            return OperationResult(self.store_name, "FAILED", None, reason, retryable=False)
+            failed = OperationResult(self.store_name, "FAILED", None, reason, retryable=False)
+            return with_failure(failed, _REJECTED)
         raise StoreError(reason, store=self.store_name, code="store.unknown")
 
     def __repr__(self) -> str:

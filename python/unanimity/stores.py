@@ -34,6 +34,7 @@ from ._stores import (
     PrepareRequest,
     PrepareResult,
 )
+from ._stores.answers import with_failure
 from ._stores.lazy_client import checked_text
 from ._stores.leases import live_services
 from ._stores.listing import keys_of_folder, pages_of
@@ -226,14 +227,14 @@ class NativeStore(IStorageStore):
         is granted; see `PrepareRequest`. If you call this method yourself, for example in a test,
         you can pass plain ints as tokens, and the store assumes that their locks are exclusive.
         """
-        answer: tuple[str, str | None] = await call_engine(
+        answer: tuple[str, str | None, object] = await call_engine(
             self._native.prepare,
             request.transaction_id,
             request.operations,
             request.timeout_seconds,
             request.fencing_tokens or None,
         )
-        return PrepareResult(self.store_name, *self._checked(answer))
+        return with_failure(PrepareResult(self.store_name, *self._checked(answer[:2])), answer[2])
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Commit the changes that `prepare_transaction` has saved for this transaction id.
@@ -280,7 +281,7 @@ class NativeStore(IStorageStore):
     async def _step(self, request: OperationRequest, *, undo: bool) -> OperationResult:
         given = request._operation_to_undo() if undo else request.operation
         operation = {**given, "operation_id": request.operation_id}
-        answer: tuple[str, Any, str | None, bool] = await call_engine(
+        answer: tuple[str, Any, str | None, bool, object] = await call_engine(
             self._native.execute,
             request.transaction_id,
             operation,
@@ -288,9 +289,10 @@ class NativeStore(IStorageStore):
             request.timeout_seconds,
             undo,
         )
-        status, result, message, retryable = answer
+        status, result, message, retryable, facts = answer
         self._checked((status, message))
-        return OperationResult(self.store_name, status, result, message, retryable)
+        done = OperationResult(self.store_name, status, result, message, retryable)
+        return with_failure(done, facts)
 
     async def list_prepared_transactions(self) -> list[str]:
         """List the ids of the transactions that this store has prepared but not yet finished.

@@ -322,5 +322,6 @@ fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationRe
         is_repeated: false,
         is_unreported: true,
         lock_error: None,
+        results: Vec::new(),
     }
 }

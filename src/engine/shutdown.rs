@@ -66,7 +66,8 @@ impl EngineState {
         if let Effect::Execute { step, work, attempt, .. } = *effect {
             // Its intent is on disk, so the next process would assume that it may have run.
             let message = "not called, because the service was closed".to_owned();
-            let answer = StepAnswer::Transient { message, cause: TransientCause::Paused };
+            let answer =
+                StepAnswer::Transient { message: message.into(), cause: TransientCause::Paused };
             entry.progress.call_started();
             core.post_input(key, Input::StepAnswered { step, work, attempt, answer });
         }

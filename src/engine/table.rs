@@ -22,6 +22,7 @@ use super::admission::permits::Permit;
 use super::core::Core;
 use super::locks::locking::HeldLocks;
 use super::operator::commands::{Command, Postponed};
+use super::operator::queries::results_of;
 use super::progress::Progress;
 use super::recovery::followers::Follower;
 
@@ -279,7 +280,9 @@ impl Entry {
         let began_at = self.machine.began_at();
         for waiter in waiters {
             let request = self.machine.request();
-            waiter.send(Ok(core.result_of(request, outcome.clone(), began_at)));
+            let mut result = core.result_of(request, outcome.clone(), began_at);
+            result.results = results_of(request, outcome.state, || self.machine.view().steps);
+            waiter.send(Ok(result));
         }
     }
 

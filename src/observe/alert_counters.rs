@@ -137,6 +137,7 @@ mod tests {
         let id = CoordinationId::new(&format!("c{number}")).unwrap();
         let state = if success { "committed" } else { "aborted" };
         CoordinationEvent::Completed {
+            failure: None,
             id,
             success,
             state,

@@ -138,8 +138,8 @@ metrics! {
     DURATION = "coordination_transaction_duration_seconds", SECONDS, "seconds", [], Sum,
         "Duration of finished coordinations, from acceptance to completion. Excludes workflow \
          runs.";
-    ABORTED = "coordination_transactions_aborted_total", Kind::Counter, "", ["code"], Sum,
-        "Aborted coordinations, by the error code of their result.";
+    ABORTED = "coordination_transactions_aborted_total", Kind::Counter, "", ["code", "kind"], Sum,
+        "Aborted coordinations, by the error code and the kind of failure of their result.";
     EXPECTED_ABORTS = "coordination_transactions_expected_aborts_total", Kind::Counter, "", [], Sum,
         "Aborted coordinations that are not failures: cancelled or replaced workflow runs, their \
          transactions, outdated drafts, and version conflicts.";

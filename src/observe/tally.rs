@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::base::histogram::{DURATIONS, Histogram, LONG_DURATIONS, Reading};
 use crate::base::sync::lock;
 use crate::model::event::CoordinationEvent;
+use crate::model::failure::FailureKind;
 use crate::model::ids::StoreName;
 use crate::model::outcome::TransactionState;
 use crate::model::request::CoordinationType;
@@ -174,7 +175,7 @@ pub struct Tally {
     partitions: AtomicU64,
     recovered: AtomicU64,
     runs: RunCounts,
-    aborted_by: Codes,
+    aborted_by: [Codes; FailureKind::ALL.len()],
     refused: Codes,
     durations: Histogram,
     stores: Vec<StoreCalls>,
@@ -209,7 +210,7 @@ impl Tally {
             partitions: AtomicU64::new(0),
             recovered: AtomicU64::new(0),
             runs: RunCounts::default(),
-            aborted_by: Codes::default(),
+            aborted_by: Default::default(),
             refused: Codes::default(),
             durations: Histogram::new(DURATIONS),
             stores: stores.into_iter().map(calls).collect(),
@@ -230,13 +231,16 @@ impl Tally {
                 state,
                 duration,
                 code,
+                failure,
                 is_workflow_run,
                 is_expected,
                 ..
             } => {
                 increment(if *success { &self.committed } else { &self.aborted });
                 if *state == TransactionState::Aborted.as_str() {
-                    self.aborted_by.add(code.as_deref().unwrap_or("transaction.aborted"));
+                    let kind = failure.unwrap_or(FailureKind::Unrecorded);
+                    self.aborted_by[kind as usize]
+                        .add(code.as_deref().unwrap_or("transaction.aborted"));
                 }
                 // A workflow run has no meaningful duration.
                 if !is_workflow_run {
@@ -310,7 +314,12 @@ impl Tally {
             read(&metrics::RECOVERED, &self.recovered),
         ]);
         self.runs.samples(&mut samples);
-        self.aborted_by.samples(&metrics::ABORTED, &mut samples);
+        for (codes, kind) in self.aborted_by.iter().zip(FailureKind::ALL) {
+            for (code, count) in &*lock(&codes.0) {
+                samples
+                    .push(Sample::count(&metrics::ABORTED, *count).labelled([code, kind.as_str()]));
+            }
+        }
         self.refused.samples(&metrics::REFUSED, &mut samples);
         samples
     }

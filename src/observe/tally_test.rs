@@ -92,6 +92,7 @@ fn events_are_counted_by_their_kind() {
     let tally = tally();
     let id = CoordinationId::new("c1").unwrap();
     let completed = |success: bool| CoordinationEvent::Completed {
+        failure: None,
         is_workflow_run: false,
         is_expected: false,
         id: id.clone(),
@@ -127,6 +128,7 @@ fn workflow_runs_have_their_own_counters_and_no_duration() {
         tally.note(&CoordinationEvent::Started { id: id(), kind, stores, at, is_workflow_run });
         let id = id();
         tally.note(&CoordinationEvent::Completed {
+            failure: None,
             id,
             success,
             state,

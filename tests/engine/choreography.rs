@@ -82,7 +82,7 @@ impl Participant for TestStore {
         self.calls.lock().unwrap().push(line);
         if call.work == Work::Execute && operation.body.get("fails").is_some() {
             let message = "told to fail".to_owned();
-            return reply.send(StepAnswer::Failed { message, retryable: false });
+            return reply.send(StepAnswer::Failed { message: message.into(), retryable: false });
         }
         reply.send(StepAnswer::Done {
             result: Value::Text(format!("{} done", operation.id).into()),

@@ -94,7 +94,7 @@ impl Participant for View {
             return kept.push(reply);
         }
         if let Some(cause) = *self.obstacle.lock().unwrap() {
-            return reply.send(StepAnswer::Transient { message: "no route".to_owned(), cause });
+            return reply.send(StepAnswer::Transient { message: "no route".into(), cause });
         }
         let answer = self.answers.lock().unwrap().pop_front().unwrap_or(DONE);
         if answer == DONE {
@@ -338,7 +338,7 @@ fn an_operation_without_a_stream_and_a_store_without_the_method_are_refused() {
 #[test]
 fn an_event_is_handed_over_again_until_the_store_has_it() {
     let stage = Stage::on("memory:");
-    let unknown = || StepAnswer::Unknown { message: "busy".to_owned() };
+    let unknown = || StepAnswer::Unknown { message: "busy".into() };
     stage.left.answers([unknown(), unknown()]);
     assert_committed(&stage.coordinate("c1", Events::on(&["a", "a"])));
     assert_eq!(stage.left.positions(), [1, 2]);
@@ -350,7 +350,7 @@ fn a_parked_projection_holds_up_only_itself_and_goes_on_when_it_is_redriven() {
     in_both(|path| {
         let stage = Stage::on(path);
         assert_committed(&stage.coordinate("c1", Events::on(&["a"])));
-        let unknown = || StepAnswer::Unknown { message: "no such column".to_owned() };
+        let unknown = || StepAnswer::Unknown { message: "no such column".into() };
         stage.left.answers((0..3).map(|_| unknown()));
         let outcome = stage.coordinate("c2", Events { seconds: 0.2, ..Events::on(&["a"]) }).outcome;
         assert!(outcome.is_success(), "the events stand");
@@ -416,7 +416,7 @@ fn a_store_that_is_away_is_waited_for_and_the_status_says_so() {
 #[test]
 fn a_stores_final_word_parks_at_once() {
     let stage = Stage::on("memory:");
-    stage.left.answers([StepAnswer::Failed { message: "never".to_owned(), retryable: false }]);
+    stage.left.answers([StepAnswer::Failed { message: "never".into(), retryable: false }]);
     let outcome = stage.coordinate("c1", Events { seconds: 0.1, ..Events::on(&["a"]) }).outcome;
     assert_eq!(outcome.state, TransactionState::Committing);
     let until = Instant::now() + LONG;

@@ -240,7 +240,7 @@ impl Participant for UnreachableStore {
 
     fn execute(&self, _: ExecuteCall, reply: Reply<StepAnswer>) {
         let (message, cause) = ("away".to_owned(), TransientCause::Unreachable);
-        let passing = StepAnswer::Transient { message, cause };
+        let passing = StepAnswer::Transient { message: message.into(), cause };
         let done = StepAnswer::Done { result: Value::Null };
         reply.send(if self.is_away() { passing } else { done });
     }

@@ -180,7 +180,7 @@ fn refusal(store: &MySqlStore, id: &str, operations: Vec<Value>) -> String {
     match prepare(store, id, operations) {
         Vote::Abort { reason }
         | Vote::CommittedBefore { reason }
-        | Vote::Unreachable { reason } => reason,
+        | Vote::Unreachable { reason } => reason.text,
         other => panic!("{other:?} is no refusal"),
     }
 }

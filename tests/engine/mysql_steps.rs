@@ -153,7 +153,7 @@ fn histories(store: &MySqlStore, caller: usize, seed: u64, ended: &AtomicUsize) 
             let is_fine = match work {
                 Execute if is_undone => {
                     let message = "already compensated".to_owned();
-                    answer == StepAnswer::Failed { message, retryable: false }
+                    answer == StepAnswer::Failed { message: message.into(), retryable: false }
                 }
                 Execute => {
                     is_done = true;

@@ -46,7 +46,7 @@ impl Participant for Store {
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let is_no = refuses(&call.request, &call.store);
-        reply.send(if is_no { Vote::Abort { reason: "no".to_owned() } } else { Vote::Commit });
+        reply.send(if is_no { Vote::Abort { reason: "no".into() } } else { Vote::Commit });
     }
 
     fn commit(&self, _: DeliveryCall, reply: Reply<Acknowledgement>) {
@@ -59,7 +59,7 @@ impl Participant for Store {
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         reply.send(if call.operation().kind == "refuse" {
-            StepAnswer::Failed { message: "no".to_owned(), retryable: false }
+            StepAnswer::Failed { message: "no".into(), retryable: false }
         } else {
             StepAnswer::Done { result: Value::Null }
         });

@@ -175,7 +175,7 @@ pub(super) fn refusal(store: &PostgresStore, id: &str, operations: Vec<Value>) -
     match prepare(store, id, operations) {
         Vote::Abort { reason }
         | Vote::CommittedBefore { reason }
-        | Vote::Unreachable { reason } => reason,
+        | Vote::Unreachable { reason } => reason.text,
         other => panic!("{other:?} is no refusal"),
     }
 }

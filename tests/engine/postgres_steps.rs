@@ -183,7 +183,7 @@ fn done(affected: i64) -> StepAnswer {
 
 fn failed(answer: StepAnswer) -> String {
     match answer {
-        StepAnswer::Failed { message, retryable: false } => message,
+        StepAnswer::Failed { message, retryable: false } => message.text,
         other => panic!("expected a failure for good, got {other:?}"),
     }
 }
@@ -191,7 +191,7 @@ fn failed(answer: StepAnswer) -> String {
 fn passing(answer: StepAnswer) -> String {
     match answer {
         StepAnswer::Failed { message, retryable: true } | StepAnswer::Transient { message, .. } => {
-            message
+            message.text
         }
         other => panic!("expected a failure that may pass, got {other:?}"),
     }
@@ -432,7 +432,7 @@ fn histories(store: &PostgresStore, caller: usize, seed: u64, ended: &AtomicUsiz
             let is_fine = match work {
                 Execute if is_undone => {
                     let message = "already compensated".to_owned();
-                    answer == StepAnswer::Failed { message, retryable: false }
+                    answer == StepAnswer::Failed { message: message.into(), retryable: false }
                 }
                 Execute => {
                     is_done = true;

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum
 from inspect import iscoroutine
-from typing import Any
+from typing import Any, TypeVar
 
+_Result = TypeVar("_Result")
 _FAILURES = frozenset({"FAILED", "FAILURE", "ERROR", "REJECTED"})
 _FLAGS = ("success", "accepted", "ok")
 _RESULT_FIELDS = frozenset(
@@ -77,3 +78,13 @@ def is_ambiguous(answer: Any) -> bool:
 def decision_in(status: object) -> str | None:
     """Return the decision in a result of `get_consensus_status`, or None if it names none."""
     return _word(_field(status, "decision"))
+
+
+def with_failure(result: _Result, facts: object) -> _Result:
+    """Attach a failure to the result of one of the package's stores. Without one, it is a veto.
+
+    `facts` has the kind, the operation's id, the SQLSTATE, the server's code, and a veto's reason.
+    """
+    if facts is not None:
+        vars(result)["_failure"] = facts
+    return result

@@ -113,7 +113,8 @@ def answer_body(method: str, answer: Any) -> dict[str, Any]:
     if method in ("commit", "execute") and isinstance(answer, AbortResult):
         # The client sees only the fields, and would mistake this "SUCCESS" for a commit.
         raise TypeError(f"{METHODS[method]}() returned {answer!r}, which is the wrong result type")
-    body = dict(vars(answer))
+    # Earlier clients reject an unknown field.
+    body = {name: value for name, value in vars(answer).items() if name != "_failure"}
     if method == "compensate" and not states_failure(body.get("result")):
         # Nothing reads it, and it may be any object.
         body.pop("result", None)

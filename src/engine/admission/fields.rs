@@ -101,6 +101,7 @@ impl Core {
             Err(conflict) => Outcome {
                 kind: OutcomeKind::Aborted,
                 state: TransactionState::Aborted,
+                failure: conflict.failure,
                 ..Outcome::refused(&conflict.code, conflict.message, count)
             },
         };

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use crate::journal::StoredCoordination;
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Reason;
@@ -33,7 +34,12 @@ use crate::engine::visibility::Lookup;
 
 /// Responds to a request that is rejected before it has a state machine.
 pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, message: String) {
-    let outcome = Outcome::refused(code, message, request.operations.len());
+    refuse_for(request, waiter, Reason::new(code, message));
+}
+
+fn refuse_for(request: &CoordinationRequest, waiter: Waiter, reason: Reason) {
+    let Reason { code, message, failure } = reason;
+    let outcome = Outcome { failure, ..Outcome::refused(&code, message, request.operations.len()) };
     waiter.send(Ok(CoordinationResult {
         id: request.id.clone(),
         outcome,
@@ -42,6 +48,7 @@ pub(crate) fn refuse(request: &CoordinationRequest, waiter: Waiter, code: &str, 
         is_repeated: false,
         is_unreported: true,
         lock_error: None,
+        results: Vec::new(),
     }));
 }
 
@@ -199,8 +206,14 @@ impl EngineState {
             Ok(machine) => machine,
             Err(refusal) => return refuse(&request, waiter, refusal.code, refusal.message),
         };
-        if let Some(message) = request.stores.iter().find_map(|store| core.pauses.of(store)) {
-            return refuse(&request, waiter, "store.paused", message);
+        let paused = request.stores.iter().find_map(|it| Some((it, core.pauses.of(it)?)));
+        if let Some((store, message)) = paused {
+            let failure = Some(Failure::from(FailureKind::Outage).in_store(store));
+            return refuse_for(
+                &request,
+                waiter,
+                Reason::new("store.paused", message).with(failure),
+            );
         }
         let needs_locks = !machine.locks().is_empty();
         let is_full = self.permits.queued() >= core.ports.options.queued_max;

@@ -148,8 +148,9 @@ impl Core {
             // An invalid operation would fail on every attempt.
             (OutcomeKind::Refused, _) if hop.slip.work == Work::Execute => {
                 let operation = hop.operation_id();
+                let cause = outcome.failure();
                 let message = outcome.message.unwrap_or_else(|| NO_REASON.to_owned());
-                self.hop_failed(hop, Failure { operation, message, traceback: None });
+                self.hop_failed(hop, Failure { operation, message, traceback: None, cause });
             }
             // The bus redelivers the slip, which continues once an operator has redriven the parked
             // operation.

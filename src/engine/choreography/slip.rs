@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::events::BusEvent;
 use crate::journal::StoredCoordination;
 use crate::model::decode::Decode;
+use crate::model::failure::Failure as Cause;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::record::Reason;
@@ -68,6 +69,8 @@ pub(super) struct Failure {
     pub(super) message: String,
     /// The latest traceback, with the number of its attempt.
     pub(super) traceback: Option<StepTraceback>,
+    /// A slip of an earlier release has none.
+    pub(super) cause: Option<Cause>,
 }
 
 impl Failure {
@@ -76,7 +79,8 @@ impl Failure {
         let message = hop.outcome.as_ref().and_then(|outcome| outcome.message.clone());
         let mut tracebacks = hop.steps.iter().flat_map(|step| &step.tracebacks);
         let traceback = tracebacks.rfind(|it| it.work == Work::Execute).cloned();
-        Self { operation, message: message.unwrap_or_else(|| NO_REASON.to_owned()), traceback }
+        let message = message.unwrap_or_else(|| NO_REASON.to_owned());
+        Self { operation, message, traceback, cause: hop.failure() }
     }
 }
 
@@ -97,6 +101,15 @@ fn entry(key: &str, value: Value) -> Entry {
 fn text(body: &Value, key: &str) -> Result<String, String> {
     let found = body.get(key).and_then(Value::as_text);
     found.map(str::to_owned).ok_or_else(|| format!("the field '{key}' is missing or not a string"))
+}
+
+fn cause_entry(cause: Option<&Cause>) -> Entry {
+    let json = cause.and_then(|it| serde_json::to_string(it).ok());
+    entry("cause", json.map_or(Value::Null, |it| Value::Text(it.into())))
+}
+
+fn cause_in(body: &Value) -> Option<Cause> {
+    Cause::decode(body.get("cause")?.as_text()?).ok()
 }
 
 fn number(body: &Value, key: &str) -> Result<u64, String> {
@@ -159,6 +172,7 @@ impl RoutingSlip {
             let mut entries = vec![
                 entry("operation_id", failure.operation.as_str().into()),
                 entry("message", failure.message.as_str().into()),
+                cause_entry(failure.cause.as_ref()),
             ];
             if let Some(StepTraceback { attempt, text, .. }) = &failure.traceback {
                 entries.push(entry("attempt", Value::Int(i64::from(*attempt))));
@@ -197,6 +211,7 @@ impl RoutingSlip {
             Some(failure) => Some(Failure {
                 operation: text(failure, "operation_id")?,
                 message: text(failure, "message")?,
+                cause: cause_in(failure),
                 traceback: text(failure, TRACEBACK_KEY).ok().map(|text| {
                     let attempt = number(failure, "attempt").ok().and_then(|it| it.try_into().ok());
                     StepTraceback { work: Work::Execute, attempt: attempt.unwrap_or(1), text }
@@ -253,7 +268,9 @@ impl RoutingSlip {
     fn end(&self) -> RouteEnd {
         let undone = self.failure.as_ref().map(|failure| {
             let message = format!("operation '{}' failed: {}", failure.operation, failure.message);
-            Reason::new("transaction.aborted.step", message)
+            let step = self.request.operations.iter().find(|it| it.id == failure.operation);
+            let cause = failure.cause.clone().zip(step).map(|(cause, step)| cause.at(step));
+            Reason::new("transaction.aborted.step", message).with(cause)
         });
         let steps = self.request.operations.iter().map(|operation| self.summary(operation));
         RouteEnd { undone, steps: steps.collect() }
@@ -300,6 +317,7 @@ fn end_event(slip: &RoutingSlip, end: &RouteEnd) -> Result<BusEvent, String> {
         Value::Map(vec![
             entry("code", reason.code.as_str().into()),
             entry("message", reason.message.as_str().into()),
+            cause_entry(reason.failure.as_deref()),
         ])
     });
     let steps = serde_json::to_string(&end.steps).map_err(|error| error.to_string())?;
@@ -324,9 +342,9 @@ pub(super) fn read_end(
     let id = CoordinationId::new(&text(body, "coordination_id")?);
     let undone = match body.get("undone") {
         None | Some(Value::Null) => None,
-        Some(reason) => {
-            Some(Reason { code: text(reason, "code")?, message: text(reason, "message")? })
-        }
+        Some(reason) => Some(
+            Reason::new(&text(reason, "code")?, text(reason, "message")?).with(cause_in(reason)),
+        ),
     };
     let steps = Decode::decode(&text(body, "steps")?).map_err(|error| error.to_string())?;
     Ok((id.map_err(|error| error.to_string())?, began_at(body), RouteEnd { undone, steps }))

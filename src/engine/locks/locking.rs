@@ -31,6 +31,7 @@ use crate::locks::{
     WaitId,
 };
 use crate::model::event::CoordinationEvent;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::{ClusterId, CoordinationId};
 use crate::model::lock::{Fence, LockMode, Owner, RequesterId, ResourceId};
 use crate::model::outcome::{Decision, Outcome, Vote};
@@ -570,11 +571,12 @@ impl Entry {
                 Effect::Execute { step, work: work @ Work::Execute, attempt, .. } => {
                     // Like the call of a paused store, it has no effect and uses up no attempt.
                     let cause = TransientCause::Paused;
-                    let answer = StepAnswer::Transient { message: message(), cause };
+                    let answer = StepAnswer::Transient { message: message().into(), cause };
                     Input::StepAnswered { step, work, attempt, answer }
                 }
                 Effect::Propose { decision: Decision::Commit } if has_last_resource => {
-                    Input::ProposalRefused { vote: Vote::Abort { reason: message() } }
+                    let reason = Explanation::new(message(), FailureKind::Interrupted);
+                    Input::ProposalRefused { vote: Vote::Abort { reason } }
                 }
                 _ => return true,
             });

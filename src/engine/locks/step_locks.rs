@@ -21,6 +21,7 @@ use crate::journal::StoredCoordination;
 use crate::locks::{
     Acquired, Grant, LockError, LockMode, LockRequest, RequesterId, ResourceId, Terms, WaitId,
 };
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::CoordinationId;
 use crate::model::key::key_text;
 use crate::model::notes::REFERENCES_KEY;
@@ -634,6 +635,7 @@ impl EngineState {
 /// The response to a call that is not made.
 fn failure_of(call: &Effect, message: String) -> Option<Input> {
     let Effect::Execute { step, work, attempt, .. } = *call else { return None };
+    let message = Explanation::new(message, FailureKind::Conflict);
     let answer = StepAnswer::Failed { message, retryable: false };
     Some(Input::StepAnswered { step, work, attempt, answer })
 }

@@ -9,13 +9,15 @@ use crate::base::clock::now;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{
-    HistoryFilter, Journal, JournalError, JournalStatus, Removable, StoredCoordination,
+    HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, Removable,
+    StoredCoordination,
 };
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
-use crate::model::step::StepState;
+use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::{Effect, Input};
 
 use super::commands::not_resolvable;
@@ -42,6 +44,7 @@ pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
     let duration = until.since(stored.created_at).as_millis();
     CoordinationResult {
         id: stored.request.id.clone(),
+        results: results_of(&stored.request, outcome.state, || stored.steps.clone()),
         outcome,
         duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
         stores: stored.request.stores.clone(),
@@ -49,6 +52,42 @@ pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> Co
         is_unreported: false,
         lock_error: None,
     }
+}
+
+/// The results of a saga's steps. Until it has committed, some may not be durable.
+pub(crate) fn results_of(
+    request: &CoordinationRequest,
+    state: TransactionState,
+    steps: impl FnOnce() -> Vec<StepSummary>,
+) -> Vec<(String, Value)> {
+    if state != TransactionState::Committed || !request.returns_results() {
+        return Vec::new();
+    }
+    steps().into_iter().filter_map(|it| Some((it.operation_id, it.result?))).collect()
+}
+
+/// Like [`Journal::find_states`], but with what [`found_result`] needs of a saga.
+pub(crate) fn find_results(
+    journal: &Arc<dyn Journal>,
+    ids: Vec<CoordinationId>,
+    reply: JournalReply<Vec<StoredCoordination>>,
+) {
+    let whole = Arc::clone(journal);
+    let complete = reply.after(move |mut found: Vec<StoredCoordination>, reply| {
+        let sagas = found.extract_if(.., |it| {
+            it.state == TransactionState::Committed && it.request.returns_results()
+        });
+        let sagas: Vec<_> = sagas.map(|it| it.request.id.clone()).collect();
+        if sagas.is_empty() {
+            return reply.send(Ok(found));
+        }
+        let merged = move |sagas: Result<Vec<StoredCoordination>, JournalError>| {
+            found.extend(sagas?);
+            Ok(found)
+        };
+        whole.find_all(sagas, reply.from_answer(merged));
+    });
+    journal.find_states(ids, complete);
 }
 
 /// The outcome of a coordination that another process drives. The journal records finished steps,
@@ -80,6 +119,7 @@ pub fn open_outcome(stored: &StoredCoordination) -> Outcome {
     Outcome {
         operations_completed: u32::try_from(completed).unwrap_or(u32::MAX),
         code: code.map(str::to_owned),
+        failure: stored.failure().map(Box::new),
         message: stored.reason.as_ref().map(|reason| reason.message.clone()),
         ..Outcome::for_all_operations(kind, state, 0)
     }
@@ -116,6 +156,7 @@ impl Core {
             is_repeated: false,
             is_unreported: false,
             lock_error: None,
+            results: Vec::new(),
         }
     }
 }
@@ -282,7 +323,7 @@ impl EngineState {
             reply.from_answer(move |found: Result<Vec<StoredCoordination>, JournalError>| {
                 Ok(found?.first().map(found_result).or(if_unknown))
             });
-        core.ports.journal.find_states(vec![id.clone()], reply);
+        find_results(&core.ports.journal, vec![id.clone()], reply);
     }
 
     pub(crate) fn driven_ids(&self) -> Vec<CoordinationId> {
@@ -344,7 +385,7 @@ impl EngineState {
                 Err(error) => waiter.send(Err(error.into())),
             },
         );
-        core.ports.journal.find_states(wanted, reply);
+        find_results(&core.ports.journal, wanted, reply);
     }
 
     /// Describes what an operator's decision would record for one of this process's coordinations,

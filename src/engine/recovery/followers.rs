@@ -21,7 +21,7 @@ use crate::engine::Waiter;
 use crate::engine::core::Core;
 use crate::engine::error::EngineError;
 use crate::engine::locks::locking::release_grants;
-use crate::engine::operator::queries::{found_result, is_settled};
+use crate::engine::operator::queries::{find_results, found_result, is_settled};
 use crate::engine::table::{Entry, unconfirmed_outcome};
 
 /// Suspended runs are polled only once per this many maintenance ticks.
@@ -249,7 +249,7 @@ impl Followers {
             let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
                 core.post_work(move |state, core| state.followers.read(core, &ids, found.ok()));
             });
-            core.ports.journal.find_states(changed, reply);
+            find_results(&core.ports.journal, changed, reply);
         }
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::base::failpoint;
 use crate::consensus::{BEGIN_KEY, Begin, DecisionStatus, Proposal, Verdict};
 use crate::journal::removal::is_erasure_note;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::CoordinationId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Vote};
@@ -63,7 +64,8 @@ impl EngineState {
         if let Some(message) = core.pauses.of(&store) {
             let input = if call == TwoPhaseCall::Prepare {
                 // The store was not called, so it has prepared nothing.
-                Input::Voted { participant, vote: Vote::Abort { reason: message } }
+                let reason = Explanation::new(message, FailureKind::Outage);
+                Input::Voted { participant, vote: Vote::Abort { reason } }
             } else {
                 Input::Acknowledged { participant, answer: Acknowledgement::Unknown { message } }
             };
@@ -144,14 +146,19 @@ impl EngineState {
         let Some(adapter) = core.ports.store(&store) else {
             let message = format!("this service has no store named '{store}'");
             let cause = TransientCause::UnknownOperation;
-            return reply.send(StepAnswer::Transient { message, cause });
+            return reply.send(StepAnswer::Transient { message: message.into(), cause });
         };
         if let Some(message) = core.pauses.of(&store) {
-            return reply.send(StepAnswer::Transient { message, cause: TransientCause::Paused });
+            return reply.send(StepAnswer::Transient {
+                message: message.into(),
+                cause: TransientCause::Paused,
+            });
         }
         if let Some(message) = core.store_mismatch(entry, &store) {
-            return reply
-                .send(StepAnswer::Transient { message, cause: TransientCause::Unreachable });
+            return reply.send(StepAnswer::Transient {
+                message: message.into(),
+                cause: TransientCause::Unreachable,
+            });
         }
         if let Some(answer) = core.answer_for_other_store(&request, &store, store_work) {
             return reply.send(answer);
@@ -271,10 +278,10 @@ impl Core {
 /// Truncates a store's message.
 fn shorten_vote(vote: Vote) -> Vote {
     match vote {
-        Vote::Abort { reason } => Vote::Abort { reason: shortened(reason) },
-        Vote::CommittedBefore { reason } => Vote::CommittedBefore { reason: shortened(reason) },
-        Vote::Unreachable { reason } => Vote::Unreachable { reason: shortened(reason) },
-        Vote::Unknown { reason } => Vote::Unknown { reason: shortened(reason) },
+        Vote::Abort { reason } => Vote::Abort { reason: reason.shortened() },
+        Vote::CommittedBefore { reason } => Vote::CommittedBefore { reason: reason.shortened() },
+        Vote::Unreachable { reason } => Vote::Unreachable { reason: reason.shortened() },
+        Vote::Unknown { reason } => Vote::Unknown { reason: reason.shortened() },
         other => other,
     }
 }
@@ -307,7 +314,7 @@ fn shorten_step_answer(answer: StepAnswer, result_max: usize, is_needed: bool) -
                 if is_needed {
                     let advice = "store large content elsewhere and return its name instead";
                     return StepAnswer::Unusable {
-                        message: format!("it returned {words}; {advice}"),
+                        message: format!("it returned {words}; {advice}").into(),
                     };
                 }
                 tracing::error!(words, "an operation's result is too large and was omitted");
@@ -316,12 +323,12 @@ fn shorten_step_answer(answer: StepAnswer, result_max: usize, is_needed: bool) -
             }
         },
         StepAnswer::Failed { message, retryable } => {
-            StepAnswer::Failed { message: shortened(message), retryable }
+            StepAnswer::Failed { message: message.shortened(), retryable }
         }
-        StepAnswer::Unknown { message } => StepAnswer::Unknown { message: shortened(message) },
-        StepAnswer::Unusable { message } => StepAnswer::Unusable { message: shortened(message) },
+        StepAnswer::Unknown { message } => StepAnswer::Unknown { message: message.shortened() },
+        StepAnswer::Unusable { message } => StepAnswer::Unusable { message: message.shortened() },
         StepAnswer::Transient { message, cause } => {
-            StepAnswer::Transient { message: shortened(message), cause }
+            StepAnswer::Transient { message: message.shortened(), cause }
         }
         StepAnswer::Raised(raised) => {
             let (answer, traceback) = *raised;

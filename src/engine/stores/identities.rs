@@ -79,11 +79,12 @@ impl Core {
              prefix or staging area has changed; start a service with the previous one"
         );
         Some(match work {
-            Work::Execute => {
-                StepAnswer::Transient { message, cause: TransientCause::UnknownOperation }
-            }
+            Work::Execute => StepAnswer::Transient {
+                message: message.into(),
+                cause: TransientCause::UnknownOperation,
+            },
             Work::Compensate => StepAnswer::Failed {
-                message: format!("{message} and redrive this step, or undo it manually"),
+                message: format!("{message} and redrive this step, or undo it manually").into(),
                 retryable: false,
             },
         })

@@ -234,12 +234,12 @@ impl EngineState {
             }
             Input::StepAnswered { answer, .. } => match answer.plain() {
                 StepAnswer::Transient { message, cause: Unreachable | Paused | ConnectionLost } => {
-                    Some(message)
+                    Some(&message.text)
                 }
                 _ => None,
             },
             Input::Voted { vote: Vote::Unreachable { reason }, .. }
-            | Input::ProposalRefused { vote: Vote::Unreachable { reason } } => Some(reason),
+            | Input::ProposalRefused { vote: Vote::Unreachable { reason } } => Some(&reason.text),
             // This does not reveal whether the store has an outage.
             Input::Voted { vote: Vote::Unknown { .. }, .. } => return None,
             Input::Acknowledged { .. }

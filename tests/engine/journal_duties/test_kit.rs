@@ -329,6 +329,7 @@ pub(crate) fn end(decision: Decision) -> Record {
         Decision::Abort => (OutcomeKind::Aborted, TransactionState::Aborted),
     };
     let outcome = Ending {
+        failure: None,
         kind,
         state,
         code: None,

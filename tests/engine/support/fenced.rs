@@ -247,7 +247,7 @@ impl Store {
     /// Returns the reason for a rejection. Any other vote fails the test.
     pub(crate) fn refusal(&self, id: &str, operations: Vec<Value>, fences: &[Fence]) -> String {
         match self.prepare(id, operations, fences) {
-            Vote::Abort { reason } => reason,
+            Vote::Abort { reason } => reason.text,
             other => panic!("{other:?} is no refusal"),
         }
     }

@@ -69,6 +69,7 @@ DATACLASSES: dict[str, list[tuple[str, Any]]] = {
         ("operations_failed", MISSING),
         ("code", None),
         ("results", {}),
+        ("failure", None),
     ],
     "CoordinationContext": [
         ("coordination_id", MISSING),

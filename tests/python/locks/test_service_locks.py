@@ -154,7 +154,7 @@ def test_every_abort_says_which_id_is_right(make_service: Make) -> None:
             )
             await locks.release_lock(held.lock_id, "somebody")
             error = await attempt(exists=True)
-            assert error.retryable and "use a new id" in error.hint
+            assert not error.retryable and "use a new id" in error.hint
             error = await attempt(exists=True)
             assert not error.retryable and "stays aborted" in error.hint
 

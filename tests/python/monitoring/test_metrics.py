@@ -64,8 +64,8 @@ def test_commits_aborts_and_refusals_are_counted(make_service: Make, ledgers: Le
     assert value("coordination_transactions_completed_total", success="True") == 3
     assert value("coordination_transactions_completed_total", success="False") == 1
     aborted = "coordination_transactions_aborted_total"
-    assert reading.labels(aborted) == [{"code": "transaction.aborted.vote"}]
-    assert value(aborted, code="transaction.aborted.vote") == 1
+    assert reading.labels(aborted) == [{"code": "transaction.aborted.vote", "kind": "veto"}]
+    assert value(aborted, code="transaction.aborted.vote", kind="veto") == 1
     refused = "coordination_transactions_refused_total"
     assert [value(refused, **labels) for labels in reading.labels(refused)] == [1]
     seconds = value("coordination_transaction_duration_seconds_sum")

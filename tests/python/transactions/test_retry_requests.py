@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from servers.journal_databases import journal_dsn
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
     InvalidRequest,
     MemoryStore,
+    PostgresStore,
     SqliteStore,
     sync,
 )
@@ -89,10 +91,32 @@ async def test_a_failed_check_ends_the_call_but_not_the_id(service, rows):
     assert (await service.retry(request)).success and rows() == 0
 
 
-async def test_another_vote_to_abort_is_retried(service, inject, rows):
-    inject.fail("prepare:stock", "the key is held")
-    assert (await service.retry(order())).success
-    assert (service.ids, rows()) == (["x", "x~2"], 1)
+async def test_a_veto_and_a_constraint_end_the_call(service, inject, rows):
+    inject.fail("prepare:stock", "over quota")
+    assert (await service.retry(order())).failure.reason == "over quota"
+    request = order("y")
+    request.operations[0]["statement"] = "INSERT INTO t VALUES (1), (1)"
+    assert (await service.retry(request)).failure.kind == "constraint"
+    assert (service.ids, rows()) == (["x", "y"], 0)
+
+
+async def test_two_services_on_postgres_commit_once_after_serialization_failures(postgres):
+    dsn = postgres.database_with(
+        "CREATE TABLE t (id serial); CREATE SEQUENCE tries;"
+        "CREATE FUNCTION flaky() RETURNS int LANGUAGE plpgsql AS $$ BEGIN "
+        "IF nextval('tries') <= 3 THEN RAISE serialization_failure; END IF; RETURN 1; END $$"
+    )
+    statement = "INSERT INTO t SELECT flaky()"
+    operations = [{"store": "rows", "type": "execute", "statement": statement}]
+    request = CoordinationRequest("x", CoordinationType.TWO_PHASE_COMMIT, ["rows"], operations)
+    journal = journal_dsn(postgres)
+    async with (
+        CoordinationService({"rows": PostgresStore(dsn)}, journal=journal) as one,
+        CoordinationService({"rows": PostgresStore(dsn)}, journal=journal) as two,
+    ):
+        results = await asyncio.gather(*(it.retry(request) for it in (one, two, one, two)))
+        assert await one.stores["rows"].fetch("SELECT id FROM t") == [{"id": 1}]
+    assert {(it.success, it.coordination_id) for it in results} == {(True, "x~4")}
 
 
 async def test_a_lock_timeout_keeps_the_id(service, rows):
@@ -148,9 +172,9 @@ def test_the_blocking_service_retries_a_request(tmp_path, rows):
     request.operations[0]["statement"] = "INSERT INTO t VALUES (1)"
     with Blocking(stores, journal="memory:") as service:
         assert service.retry(order("first"))
-        assert service.retry(request, attempts=2).coordination_id == "x~2"
-        assert ids == ["first", "x", "x~2"]
+        assert service.retry(request, attempts=2).failure.kind == "constraint"
+        assert ids == ["first", "x"]
         with service.transaction() as tx:
             tx.on(stores["rows"]).execute("DELETE FROM t")
-        assert service.retry(request).coordination_id == "x~3"
+        assert service.retry(request).coordination_id == "x~2"
         assert service.retry(request).success and rows() == 1

@@ -48,7 +48,7 @@ impl Store {
         random: &mut Random,
         is_fault_free: bool,
     ) -> Vote {
-        let refuse = |reason: String| Vote::Abort { reason };
+        let refuse = |reason: String| Vote::Abort { reason: reason.into() };
         match self.transactions.get(id) {
             Some(LocalTransaction::Aborted) => return refuse("it was aborted before".to_owned()),
             Some(_) => return Vote::Commit,
@@ -77,11 +77,7 @@ impl Store {
         }
         self.transactions.insert(id.clone(), LocalTransaction::Prepared(shown.to_vec()));
         self.promised.insert(id.clone());
-        if drawn < 8 {
-            Vote::Unknown { reason: "its answer is lost".to_owned() }
-        } else {
-            Vote::Commit
-        }
+        if drawn < 8 { Vote::Unknown { reason: "its answer is lost".into() } } else { Vote::Commit }
     }
 
     /// Commits. A write that comes after the write of a later lock holder is an error.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::failure::Failure;
 use super::ids::StoreName;
 use super::outcome::{Outcome, StoreSummary};
 use super::record::Record;
@@ -39,7 +40,7 @@ macro_rules! decoders {
 }
 pub(crate) use decoders;
 
-decoders!(Value, Vec<Value>, CoordinationRequest, Record, Outcome);
+decoders!(Value, Vec<Value>, CoordinationRequest, Record, Outcome, Failure);
 decoders!(Vec<StoreName>, Vec<StoreSummary>, Vec<StepSummary>);
 decoders!(Control, Plan, QueueSpec, RunOptions, RunStatus, Target);
 // The batches and the messages of a run.

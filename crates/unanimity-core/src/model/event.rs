@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::failure::FailureKind;
 use super::ids::{CoordinationId, StoreName};
 use super::lock::Deadlock;
 use super::notes::DRAFT_KEY;
@@ -41,6 +42,8 @@ pub enum CoordinationEvent {
         duration: Duration,
         /// The error code of the result. Not published.
         code: Option<String>,
+        /// The kind of its failure. Not published.
+        failure: Option<FailureKind>,
         /// Whether it is a workflow run, whose duration includes its waits. Not published.
         is_workflow_run: bool,
         /// Whether it was aborted as a matter of course: a run that was cancelled or replaced, a
@@ -110,6 +113,7 @@ impl CoordinationEvent {
             state: outcome.state.as_str(),
             duration,
             code: outcome.code.clone(),
+            failure: outcome.failure().map(|it| it.kind),
             is_workflow_run: request.is_workflow_run(),
             is_expected: match outcome.code.as_deref() {
                 Some("transaction.aborted.vote" | "transaction.aborted.last_resource") => {

@@ -3,6 +3,7 @@
 
 pub mod decode;
 pub mod event;
+pub mod failure;
 pub mod ids;
 pub mod intervention;
 pub mod key;
@@ -14,7 +15,6 @@ pub mod outcome;
 pub mod privacy;
 pub mod record;
 pub mod request;
-mod request_form;
 pub mod resource;
 pub mod size;
 pub mod sql;

@@ -7,11 +7,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::failure::{Explanation, Failure, FailureKind};
 use super::ids::{CoordinationId, StoreName};
 use super::intervention::Contradiction;
 use super::lock::LockError;
 use super::named_enum;
+use super::record::Reason;
 use super::time::Timestamp;
+use super::value::Value;
 
 named_enum! {
     /// The public state of a coordination, as stored in the journal's `state` column.
@@ -90,23 +93,23 @@ pub enum Vote {
     /// The participant cannot commit and has prepared nothing.
     Abort {
         /// Why it cannot commit.
-        reason: String,
+        reason: Explanation,
     },
     /// The participant has already committed this id, so an earlier request did the work.
     CommittedBefore {
         /// The participant's message.
-        reason: String,
+        reason: Explanation,
     },
     /// The participant was unreachable, so nothing was sent.
     Unreachable {
         /// The connection error.
-        reason: String,
+        reason: Explanation,
     },
     /// The result is unknown: the participant raised an error, lost its connection, or did not
     /// respond.
     Unknown {
         /// The error received instead of a response.
-        reason: String,
+        reason: Explanation,
     },
 }
 
@@ -179,6 +182,9 @@ pub struct Outcome {
     pub operations_completed: u32,
     /// The number of operations that had no effect or contradict the decision.
     pub operations_failed: u32,
+    /// What is known about a failure beyond `code`. Read it with [`Self::failure`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Box<Failure>>,
 }
 
 impl Outcome {
@@ -197,6 +203,7 @@ impl Outcome {
             state,
             code: None,
             message: None,
+            failure: None,
             operations_completed: if kind == OutcomeKind::Committed { operations } else { 0 },
             operations_failed: if is_failed { operations } else { 0 },
         }
@@ -213,6 +220,29 @@ impl Outcome {
         Self { code: Some(code.to_owned()), message: Some(message), ..self }
     }
 
+    /// Adds the code, the message and the failure of a reason.
+    pub fn for_reason(self, reason: Reason) -> Self {
+        Self { failure: reason.failure, ..self.because(&reason.code, reason.message) }
+    }
+
+    /// What has failed. `None` after a commit, and while the outcome is unknown.
+    pub fn failure(&self) -> Option<Failure> {
+        let recorded = self.failure.as_deref().cloned();
+        let code = self.code.as_deref().unwrap_or_default();
+        match self.kind {
+            OutcomeKind::Committed | OutcomeKind::Unknown => None,
+            OutcomeKind::Heuristic if code == "transaction.resolved" => {
+                Some(FailureKind::Heuristic.into())
+            }
+            OutcomeKind::Heuristic => {
+                Some(recorded.unwrap_or_else(|| Failure::of_code(code)).permanent())
+            }
+            OutcomeKind::Aborted | OutcomeKind::Refused => {
+                recorded.or_else(|| Some(Failure::of_code(code)))
+            }
+        }
+    }
+
     /// Whether the coordination committed and no store contradicted the decision.
     pub fn is_success(&self) -> bool {
         self.kind == OutcomeKind::Committed
@@ -220,7 +250,7 @@ impl Outcome {
 }
 
 /// An outcome, plus the other fields of the public result object.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct CoordinationResult {
     /// The coordination id.
     pub id: CoordinationId,
@@ -237,6 +267,8 @@ pub struct CoordinationResult {
     pub is_unreported: bool,
     /// Why the request did not get its locks. Such a result is never stored.
     pub lock_error: Option<Box<LockError>>,
+    /// The results of the steps of a saga that has committed, by operation id.
+    pub results: Vec<(String, Value)>,
 }
 
 /// One store's part in a coordination, for histories and timelines.

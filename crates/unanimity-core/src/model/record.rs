@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::failure::Failure;
 use super::ids::{InstanceId, StoreName};
 use super::intervention::{Contradiction, Intervention};
 use super::is_default;
@@ -141,6 +142,9 @@ pub enum Record {
         /// What an operator has done, if the message is the note of that.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         intervention: Option<Intervention>,
+        /// The cause, unless this is the note of an operator.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failure: Option<Box<Failure>>,
     },
     /// A step or its compensation has run out of attempts and needs an operator.
     Parked {
@@ -274,11 +278,25 @@ pub struct Reason {
     pub code: String,
     /// What happened, where, and what to do.
     pub message: String,
+    /// What is known about a failure beyond `code`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Box<Failure>>,
 }
 
 impl Reason {
     /// Creates a reason from a code and a message.
     pub fn new(code: &str, message: impl Into<String>) -> Self {
-        Self { code: code.to_owned(), message: message.into() }
+        Self { code: code.to_owned(), message: message.into(), failure: None }
+    }
+
+    /// What has failed, if this is the reason for an abort.
+    pub fn cause(&self) -> Failure {
+        self.failure.as_deref().cloned().unwrap_or_else(|| Failure::of_code(&self.code))
+    }
+
+    /// Adds the failure.
+    #[must_use]
+    pub fn with(self, failure: Option<Failure>) -> Self {
+        Self { failure: failure.map(Box::new), ..self }
     }
 }

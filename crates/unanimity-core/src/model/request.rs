@@ -3,6 +3,8 @@
 //! Invariants: every operation targets a participating store, store names and operation ids are
 //! unique, and the timeout is at least one microsecond.
 
+mod form;
+
 use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
@@ -179,6 +181,14 @@ impl CoordinationRequest {
     /// request's own.
     pub fn transaction_id(&self) -> &CoordinationId {
         self.root.as_ref().unwrap_or(&self.id)
+    }
+
+    /// Whether the results of its steps are returned to the caller.
+    pub fn returns_results(&self) -> bool {
+        self.kind.is_saga()
+            && self.root.is_none()
+            && !self.is_workflow_run()
+            && !self.is_dispatcher()
     }
 
     /// Whether the owning process must have all of the request's stores. A choreographed saga does

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::failure::{Explanation, Failure};
 use super::intervention::Intervention;
 use super::time::Timestamp;
 use super::value::Value;
@@ -36,25 +37,25 @@ pub enum StepAnswer {
     /// The step failed and had no effect.
     Failed {
         /// The error message.
-        message: String,
+        message: Explanation,
         /// Whether another attempt may succeed.
         retryable: bool,
     },
     /// The step completed, but its result cannot be recorded, and a retry would not help.
     Unusable {
         /// What is wrong with the result.
-        message: String,
+        message: Explanation,
     },
     /// The effect is unknown: the participant raised an error or timed out.
     Unknown {
         /// The error received instead of a response.
-        message: String,
+        message: Explanation,
     },
     /// A transient failure that the operation did not cause. The step is retried for as long as the
     /// condition lasts, and the attempt is not counted.
     Transient {
         /// The error message.
-        message: String,
+        message: Explanation,
         /// The cause.
         cause: TransientCause,
     },
@@ -223,6 +224,9 @@ pub struct StepSummary {
     /// How an operator has settled the step, if `note` is the note of that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intervention: Option<Intervention>,
+    /// The cause of the last error, until an attempt succeeds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Box<Failure>>,
 }
 
 impl StepSummary {

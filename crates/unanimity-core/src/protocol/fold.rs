@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use super::stored::StoredCoordination;
-use crate::model::ids::InstanceId;
+use crate::model::failure::{Failure, FailureKind};
+use crate::model::ids::{InstanceId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::record::{Reason, Record};
@@ -69,12 +70,21 @@ pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
                      '{store}' reported a different outcome: {message}; repair the store, then \
                      resolve the coordination"
                 );
-                stored.reason = Some(Reason::new("transaction.heuristic", message));
+                let has_refused =
+                    |name: &&StoreName| stored.stores.iter().any(|it| it.store == **name);
+                let first = stored.request.stores.iter().find(has_refused).unwrap_or(store);
+                let failure = Failure::from(FailureKind::Heuristic).in_store(first);
+                stored.reason =
+                    Some(Reason::new("transaction.heuristic", message).with(Some(failure)));
             }
         }
         Record::End { outcome, stores, steps } => {
             stored.state = outcome.state;
             stored.outcome = Some(outcome.clone());
+            if let Some(reason) = &mut stored.reason {
+                // The outcome has it now.
+                reason.failure = None;
+            }
             stored.stores.clone_from(stores);
             if !steps.is_empty() {
                 stored.steps.clone_from(steps);
@@ -165,6 +175,7 @@ fn apply_to_step(stored: &mut StoredCoordination, at: Timestamp, record: &Record
             update_step(stored, *step, |summary| started(summary, at, *work, *attempt));
         }
         Record::StepDone { step, work, result } => {
+            update_step(stored, *step, |summary| summary.failure = None);
             update_step(stored, *step, |summary| match work {
                 Work::Execute => {
                     count_first_attempt(summary, began_at);
@@ -186,6 +197,7 @@ fn apply_to_step(stored: &mut StoredCoordination, at: Timestamp, record: &Record
             is_final,
             traceback,
             intervention,
+            failure,
             ..
         } => {
             update_step(stored, *step, |summary| {
@@ -194,6 +206,7 @@ fn apply_to_step(stored: &mut StoredCoordination, at: Timestamp, record: &Record
                 }
                 summary.note = Some(message.clone());
                 summary.intervention = *intervention;
+                summary.failure.clone_from(failure);
                 if let Some(text) = traceback {
                     let attempt = match work {
                         Work::Execute => summary.attempts,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::model::event::CoordinationEvent;
+use crate::model::failure::Failure;
 use crate::model::ids::{InstanceId, StoreName};
 use crate::model::intervention::Intervention;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
@@ -141,6 +142,11 @@ impl<R: MachineRule> Lifecycle<R> {
         self.reason.clone().unwrap_or_else(|| Reason::new("transaction.aborted", "aborted"))
     }
 
+    /// The failure that the reason of an abort records.
+    pub(super) fn failure(&self) -> Option<Box<Failure>> {
+        self.reason.as_ref()?.failure.clone()
+    }
+
     pub(super) fn impossible(&self, input: &'static str) -> ProtocolError {
         ProtocolError::Impossible { input, state: R::name_of(self.state) }
     }
@@ -233,8 +239,8 @@ impl<R: MachineRule> Lifecycle<R> {
     pub(super) fn end_unrecorded(&mut self, reason: Reason) -> Vec<Effect> {
         let operations = self.request().operations.len();
         let (kind, state) = (OutcomeKind::Aborted, TransactionState::Aborted);
-        let outcome = Outcome::for_all_operations(kind, state, operations)
-            .because(&reason.code, reason.message.clone());
+        let outcome =
+            Outcome::for_all_operations(kind, state, operations).for_reason(reason.clone());
         self.reason = Some(reason);
         self.respond_by = None;
         self.is_unrecorded = true;

@@ -225,8 +225,7 @@ fn for_commit(
             Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
             Decision::Abort => (OutcomeKind::Aborted, TransactionState::Aborted),
         };
-        Outcome::for_all_operations(kind, state, request.operations.len())
-            .because(&reason.code, reason.message)
+        Outcome::for_all_operations(kind, state, request.operations.len()).for_reason(reason)
     } else if stored.state == TransactionState::Failed {
         // A store has already contradicted the decision.
         contradicted_outcome(standing, decision, stated)
@@ -334,6 +333,7 @@ impl Settlement {
             is_passing: false,
             traceback: None,
             intervention: Some(self.of(work)),
+            failure: None,
         }
     }
 

@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::operator::Settlement;
+use crate::model::failure::{Failure as Cause, FailureKind as CauseKind};
 use crate::model::ids::StoreName;
+use crate::model::operation::Operation;
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepAnswer, StepState, StepSummary, TransientCause, Work};
@@ -81,6 +83,7 @@ pub(super) struct Failure {
     pub(super) message: String,
     pub(super) kind: FailureKind,
     traceback: Option<Traceback>,
+    cause: Option<Box<Cause>>,
 }
 
 /// The kind of failure, which determines whether a retry can succeed.
@@ -101,19 +104,40 @@ pub(super) enum FailureKind {
 impl Failure {
     /// Converts a response into a result or a failure.
     pub(super) fn from_answer(answer: StepAnswer) -> Result<Value, Self> {
-        let (message, kind) = match answer {
+        let ((message, mut cause), kind) = match answer {
             StepAnswer::Done { result } => return Ok(result),
-            StepAnswer::Failed { message, retryable: true } => (message, FailureKind::Failed),
-            StepAnswer::Failed { message, retryable: false } => (message, FailureKind::Refused),
-            StepAnswer::Unusable { message } => (message, FailureKind::Unusable),
-            StepAnswer::Unknown { message } => (message, FailureKind::Unknown),
-            StepAnswer::Transient { message, cause } => (message, FailureKind::Transient(cause)),
+            StepAnswer::Failed { message, retryable: true } => {
+                (message.split(CauseKind::Outage), FailureKind::Failed)
+            }
+            StepAnswer::Failed { message, retryable: false } => {
+                (message.split(CauseKind::Rejected), FailureKind::Refused)
+            }
+            StepAnswer::Unusable { message } => {
+                (message.split(CauseKind::Error), FailureKind::Unusable)
+            }
+            StepAnswer::Unknown { message } => {
+                (message.split(CauseKind::Outage), FailureKind::Unknown)
+            }
+            StepAnswer::Transient { message, cause } => {
+                let explained = match cause {
+                    TransientCause::Conflict => message.split(CauseKind::Conflict),
+                    TransientCause::UnknownOperation => message.split(CauseKind::Rejected),
+                    _ => message.split_outage(),
+                };
+                (explained, FailureKind::Transient(cause))
+            }
             StepAnswer::Raised(raised) => {
                 let (answer, traceback) = *raised;
                 return Self::from_answer(answer).map_err(|it| it.with(Some(traceback)));
             }
         };
-        Err(Self { message, kind, traceback: None })
+        cause.is_temporary |= kind == FailureKind::Transient(TransientCause::Conflict);
+        Err(Self { message, kind, traceback: None, cause: Some(Box::new(cause)) })
+    }
+
+    /// Names the operation that has failed.
+    pub(super) fn at(self, operation: &Operation) -> Self {
+        Self { cause: self.cause.map(|it| Box::new(it.at(operation))), ..self }
     }
 
     fn with(self, traceback: Option<Traceback>) -> Self {
@@ -132,7 +156,7 @@ impl Failure {
     /// Rebuilds a failure from its record.
     pub(super) fn recorded(message: &str, is_unknown: bool) -> Self {
         let kind = if is_unknown { FailureKind::Unknown } else { FailureKind::Failed };
-        Self { message: message.to_owned(), kind, traceback: None }
+        Self { message: message.to_owned(), kind, traceback: None, cause: None }
     }
 
     pub(super) fn is_unknown(&self) -> bool {
@@ -281,6 +305,7 @@ impl StepProgress {
     pub(super) fn completed(&mut self, now: Timestamp, work: Work, result: Arc<Value>) {
         self.failures = 0;
         self.transient_failures = 0;
+        self.log.failure = None;
         match work {
             Work::Execute => {
                 self.phase = StepPhase::Done;
@@ -300,6 +325,7 @@ impl StepProgress {
         self.may_have_run |= failure.is_unknown() && work == Work::Execute;
         self.note = Some(failure.message.clone());
         self.log.intervention = None;
+        self.log.failure.clone_from(&failure.cause);
         self.is_held &= failure.is_unsupported();
         if counts_attempt {
             self.failures += 1;
@@ -440,6 +466,12 @@ impl StepProgress {
         effects.push(lazy(settlement.record(number(step), work, reason)));
         self.note = Some(settlement.of(work).note(reason));
         self.log.intervention = Some(settlement.of(work));
+        self.log.failure = None;
+    }
+
+    /// The cause of the last failure.
+    pub(super) fn cause(&self) -> Option<Box<Cause>> {
+        self.log.failure.clone()
     }
 
     fn state(&self) -> StepState {
@@ -522,11 +554,13 @@ impl Progress {
                 is_passing,
                 traceback,
                 intervention,
+                failure,
                 ..
             } => {
                 progress.keep_traceback(*work, traceback.as_ref());
                 progress.failed(*work, &Failure::recorded(message, *is_unknown), !is_passing);
                 progress.log.intervention = *intervention;
+                progress.log.failure.clone_from(failure);
                 progress.phase = StepPhase::RetryAt(*work, at);
             }
             Record::Parked { work, message, .. } => {
@@ -735,6 +769,7 @@ pub(super) fn failed(
         is_passing: !is_counted && !is_final,
         traceback: failure.traceback.clone(),
         intervention: None,
+        failure: failure.cause.clone(),
     })
 }
 

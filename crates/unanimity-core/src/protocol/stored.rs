@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::lifecycle::{REQUESTED, RESOLVED};
 use super::workflow::Outline;
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::older;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::step::StepSummary;
+use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
 use crate::model::workflow::census::RunFacts;
 use crate::model::workflow::dispatcher::KEYS_PREFIX;
@@ -73,6 +74,26 @@ impl<'a> ManualAction<'a> {
 }
 
 impl StoredCoordination {
+    /// What has failed. `None` after a commit, and while the outcome is unknown.
+    pub fn failure(&self) -> Option<Failure> {
+        if let Some(outcome) = &self.outcome {
+            return outcome.failure();
+        }
+        let of_step = |state| self.steps.iter().find(|it| it.state == state)?.failure.clone();
+        let of_reason = || self.reason.as_ref().map(Reason::cause);
+        let found = match self.state {
+            TransactionState::Failed => {
+                of_step(StepState::Parked).map(|it| it.permanent()).or_else(of_reason)
+            }
+            // A redrive removes the reason.
+            TransactionState::Aborting => {
+                of_reason().or_else(|| of_step(StepState::Failed).map(|it| *it))
+            }
+            _ => return None,
+        };
+        Some(found.unwrap_or_else(|| FailureKind::Unrecorded.into()))
+    }
+
     /// The manual actions. One may be listed twice. Those on a run are in its inbox.
     pub fn manual_actions(&self) -> Vec<ManualAction<'_>> {
         let mut found = Vec::new();
@@ -222,6 +243,28 @@ mod tests {
             let stored = after(CoordinationType::SagaOrchestration, &[&record]);
             let found = stored.manual_actions().first().map(|it| (it.action, it.reason));
             assert_eq!(found, action.map(|it| (it, "see: 7")), "{fields}");
+        }
+    }
+
+    #[test]
+    fn a_failure_is_read_from_its_field_or_else_from_the_code() {
+        let veto = r#","failure":{"kind":"veto","is_temporary":false,"store":"a","reason":"no"}"#;
+        for (code, field, kind) in [
+            ("vote", veto, FailureKind::Veto),
+            ("vote", "", FailureKind::Unrecorded),
+            ("timeout", "", FailureKind::Timeout),
+        ] {
+            let why = format!(r#""code":"transaction.aborted.{code}","message":"no"{field}"#);
+            let decision =
+                format!(r#"{{"record":"decision","decision":"ABORT","reason":{{{why}}}}}"#);
+            let end = format!(
+                r#"{{"record":"end","outcome":{{"kind":"aborted","state":"aborted",{why},
+                    "operations_completed":0,"operations_failed":1}}}}"#
+            );
+            for records in [&[&*decision][..], &[&*decision, &*end]] {
+                let failure = after(CoordinationType::TwoPhaseCommit, records).failure();
+                assert_eq!(failure.map(|it| it.kind), Some(kind), "{records:?}");
+            }
         }
     }
 

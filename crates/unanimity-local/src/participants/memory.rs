@@ -26,6 +26,7 @@ use super::{
 use crate::base::failpoint;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::lock::{Fence, ResourceId};
 use crate::model::operation::Operation;
@@ -167,7 +168,7 @@ impl State {
         KeyPage { keys: keys.into_iter().map(str::to_owned).collect(), next }
     }
 
-    fn prepare(&mut self, call: &PrepareCall) -> Result<Vote, String> {
+    fn prepare(&mut self, call: &PrepareCall) -> Result<Vote, Explanation> {
         let operations = read_operations(call)?;
         if self.prepared.contains_key(call.id()) {
             return Ok(call.already_prepared());
@@ -175,7 +176,7 @@ impl State {
         if self.committed.contains(call.id()) {
             return Ok(call.committed_before());
         }
-        let raised = self.check_fences(&call.fences)?;
+        let raised = self.check_fences(&call.fences).map_err(Explanation::conflict)?;
         self.check(&operations, Some(call))?;
         self.fences.extend(raised);
         if !operations.iter().any(KeyOperation::is_write) {
@@ -217,17 +218,20 @@ impl State {
         &self,
         operations: &[KeyOperation<'_>],
         call: Option<&PrepareCall>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Explanation> {
         // Only checks need to know the effects of earlier operations.
         let has_checks = operations.iter().any(|operation| !operation.is_write());
         let mut effects: HashMap<&str, Option<&Value>> = HashMap::new();
         for operation in operations {
             let slot = self.slots.get(operation.key);
             if let Some(holder) = slot.and_then(|slot| slot.holder.as_ref()) {
-                return Err(operation.refuse(format_args!(
-                    "the prepared transaction '{holder}' holds it; try again after that \
+                return Err(operation.fail(
+                    FailureKind::Conflict,
+                    format_args!(
+                        "the prepared transaction '{holder}' holds it; try again after that \
                      transaction finishes"
-                )));
+                    ),
+                ));
             }
             match operation.action {
                 Action::Put(_) | Action::Delete if !has_checks => {}
@@ -247,7 +251,7 @@ impl State {
                     if !holds {
                         call.inspect(|call| call.report_failed_check(operation.id));
                         let what = describe_failed_check(expected, found.is_some());
-                        return Err(operation.refuse(what));
+                        return Err(operation.fail(FailureKind::Condition, what));
                     }
                 }
             }
@@ -368,8 +372,9 @@ impl State {
             )));
         }
         let existed = slot.is_some_and(|slot| slot.value.is_some());
-        self.check(&[operation], None)
-            .map_err(|what| barrier::failed(barrier::prefix_compensation(call, what)))?;
+        self.check(&[operation], None).map_err(|what| {
+            barrier::failed(what.map(|it| barrier::prefix_compensation(call, it)))
+        })?;
         match operation.action {
             Action::Put(value) => {
                 let slot = Slot { value: Some(value.clone()), holder: None };

@@ -148,19 +148,19 @@ pub const LOST: &str = "the store dropped the request without responding";
 
 impl Lost for Vote {
     fn lost() -> Self {
-        Self::Unknown { reason: LOST.to_owned() }
+        Self::Unknown { reason: LOST.into() }
     }
 }
 
 impl Lost for Acknowledgement {
     fn lost() -> Self {
-        Self::Unknown { message: LOST.to_owned() }
+        Self::Unknown { message: LOST.into() }
     }
 }
 
 impl Lost for StepAnswer {
     fn lost() -> Self {
-        Self::Unknown { message: LOST.to_owned() }
+        Self::Unknown { message: LOST.into() }
     }
 }
 

@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{StoredCoordination, results};
 use crate::model::decode::Decode;
+use crate::model::failure::Failure;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::operation::Operation;
-use crate::model::outcome::{Decision, TransactionState};
+use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
 use crate::model::step::StepSummary;
@@ -81,6 +82,33 @@ fn decode_steps(text: &str) -> Result<(Vec<StepSummary>, Option<Box<RunSummary>>
     Ok((steps, run))
 }
 
+/// The column `stores_summary` of an open coordination whose reason has a failure. Otherwise it is
+/// a list of stores.
+#[derive(Serialize, Deserialize)]
+struct StoresAndFailure<Stores, Cause> {
+    stores: Stores,
+    failure: Cause,
+}
+
+/// Encodes the column `stores_summary`.
+pub fn stores_summary(stored: &StoredCoordination) -> serde_json::Result<String> {
+    match stored.reason.as_ref().and_then(|reason| reason.failure.as_ref()) {
+        Some(failure) => {
+            serde_json::to_string(&StoresAndFailure { stores: &stored.stores, failure })
+        }
+        None => serde_json::to_string(&stored.stores),
+    }
+}
+
+fn decode_stores(text: &str) -> Result<(Vec<StoreSummary>, Option<Box<Failure>>), String> {
+    if !text.starts_with('{') {
+        return Ok((json("stores_summary", text)?, None));
+    }
+    let StoresAndFailure { stores, failure } =
+        serde_json::from_str(text).map_err(|error| invalid("stores_summary", &error))?;
+    Ok((stores, failure))
+}
+
 /// The raw column values, as returned by the database.
 pub struct CoordinationRow<'a> {
     pub id: &'a str,
@@ -135,6 +163,7 @@ impl CoordinationRow<'_> {
         let decision = self.decision.map(|text| parsed("decision", text, Decision::parse));
         let reason = self.reason_code.zip(self.reason_message);
         let owner = InstanceId::new(self.owner).map_err(|error| invalid("owner", &error))?;
+        let (stores, failure) = decode_stores(self.stores_summary)?;
         let (steps, mut run) = decode_steps(self.steps_summary)?;
         // PostgreSQL adopts a run without rewriting its summary.
         if let Some(run) = run.as_mut().filter(|_| !owner.is_asleep()) {
@@ -146,9 +175,9 @@ impl CoordinationRow<'_> {
             epoch: self.epoch,
             state: parsed("state", self.state, TransactionState::parse)?,
             decision: decision.transpose()?,
-            reason: reason.map(|(code, message)| Reason { code, message }),
+            reason: reason.map(|(code, message)| Reason { code, message, failure }),
             outcome: self.outcome.map(|text| json("outcome", text)).transpose()?,
-            stores: json("stores_summary", self.stores_summary)?,
+            stores,
             steps,
             run,
             created_at: self.created_at,

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use super::ExecuteCall;
 use super::result_reference;
+use crate::model::failure::Explanation;
 use crate::model::operation::Operation;
 use crate::model::request::CoordinationType;
 use crate::model::step::{StepAnswer, TransientCause, Work};
@@ -216,7 +217,7 @@ pub fn done(result: &Value) -> StepAnswer {
 }
 
 /// The response for a permanent failure: the work had no effect, and a retry would fail too.
-pub fn failed(message: impl Into<String>) -> StepAnswer {
+pub fn failed(message: impl Into<Explanation>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: false }
 }
 
@@ -226,18 +227,18 @@ pub fn invalid(call: &ExecuteCall, what: &str) -> StepAnswer {
 }
 
 /// The response for a retryable failure: the work had no effect this time.
-pub fn retryable_failure(message: impl Into<String>) -> StepAnswer {
+pub fn retryable_failure(message: impl Into<Explanation>) -> StepAnswer {
     StepAnswer::Failed { message: message.into(), retryable: true }
 }
 
 /// The response for an unreachable server. The work had no effect.
-pub fn away(message: impl Into<String>) -> StepAnswer {
+pub fn away(message: impl Into<Explanation>) -> StepAnswer {
     StepAnswer::Transient { message: message.into(), cause: TransientCause::Unreachable }
 }
 
 /// The response for a disk error. The work had no effect. A full disk is a transient condition, so
 /// the engine waits for it to clear.
-pub fn disk_failed(error: &io::Error, message: impl Into<String>) -> StepAnswer {
+pub fn disk_failed(error: &io::Error, message: impl Into<Explanation>) -> StepAnswer {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => away(message),
         _ => retryable_failure(message),
@@ -245,12 +246,12 @@ pub fn disk_failed(error: &io::Error, message: impl Into<String>) -> StepAnswer 
 }
 
 /// The response for a temporary conflict. The work had no effect.
-pub fn conflicted(message: impl Into<String>) -> StepAnswer {
+pub fn conflicted(message: impl Into<Explanation>) -> StepAnswer {
     StepAnswer::Transient { message: message.into(), cause: TransientCause::Conflict }
 }
 
 /// The response for work that may or may not have taken effect.
-pub fn unknown(message: impl Into<String>) -> StepAnswer {
+pub fn unknown(message: impl Into<Explanation>) -> StepAnswer {
     StepAnswer::Unknown { message: message.into() }
 }
 

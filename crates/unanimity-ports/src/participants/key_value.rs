@@ -4,6 +4,7 @@
 //! entirely, with a message that gives its id, the problem and the expected form.
 
 use super::PrepareCall;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 
@@ -48,11 +49,17 @@ impl KeyOperation<'_> {
     pub fn refuse(&self, what: impl std::fmt::Display) -> String {
         format!("operation '{}' on the key '{}': {what}", self.id, self.key)
     }
+
+    /// Like [`Self::refuse`], with the cause.
+    pub fn fail(&self, kind: FailureKind, what: impl std::fmt::Display) -> Explanation {
+        Explanation::new(self.refuse(what), kind).of_operation(self.id)
+    }
 }
 
 /// Parses the operations of a call. An error is the reason for rejecting the transaction.
-pub fn read_operations(call: &PrepareCall) -> Result<Vec<KeyOperation<'_>>, String> {
-    call.operations().map(parse_with_id).collect()
+pub fn read_operations(call: &PrepareCall) -> Result<Vec<KeyOperation<'_>>, Explanation> {
+    let rejected = |it: &Operation, text: String| Explanation::from(text).of_operation(&it.id);
+    call.operations().map(|it| parse_with_id(it).map_err(|text| rejected(it, text))).collect()
 }
 
 /// Parses one operation. Errors include the operation's id.
@@ -119,7 +126,7 @@ mod tests {
     use crate::participants::test_kit::{map, prepare_call};
 
     fn refusal(body: Value) -> String {
-        read_operations(&prepare_call("t", vec![body])).expect_err("is refused")
+        read_operations(&prepare_call("t", vec![body])).expect_err("is refused").text
     }
 
     #[test]

@@ -24,6 +24,7 @@ use std::time::Duration;
 use super::markers::Attempt;
 use super::{PrepareCall, StoreReply};
 use crate::base::reply::{LOST, Lost, Reply};
+use crate::model::failure::Explanation;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::time::Timestamp;
@@ -85,14 +86,14 @@ pub enum DecideAnswer {
     /// The store rolled back and kept nothing.
     Refused {
         /// The reason for the rollback.
-        reason: String,
+        reason: Explanation,
     },
     /// The store rolled back, because an existing row shows that this id was already committed.
     CommittedBefore,
     /// The store was unreachable and kept nothing.
     Unreachable {
         /// The connection error.
-        reason: String,
+        reason: Explanation,
     },
     /// The commit may or may not have happened. Reading the row resolves this.
     Unknown {

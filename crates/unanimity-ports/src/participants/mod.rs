@@ -159,7 +159,7 @@ impl PrepareCall {
 
     /// The vote for an id that is already prepared. Neither COMMIT nor ABORT would be accurate.
     pub fn already_prepared(&self) -> Vote {
-        Vote::Unknown { reason: self.describe_prepared() }
+        Vote::Unknown { reason: self.describe_prepared().into() }
     }
 
     /// The vote for an id that was already committed.
@@ -282,7 +282,7 @@ pub fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
 /// The vote for an id that was already committed.
 pub fn committed_before(id: &CoordinationId) -> Vote {
     Vote::CommittedBefore {
-        reason: format!("the transaction '{id}' was already committed in this store"),
+        reason: format!("the transaction '{id}' was already committed in this store").into(),
     }
 }
 
@@ -499,7 +499,7 @@ pub trait Participant: Send + Sync {
     /// Executes or compensates one operation.
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         let message = format!("store '{}' cannot execute operations", call.operation().store);
-        reply.send(StepAnswer::Failed { message, retryable: false });
+        reply.send(barrier::failed(message));
     }
 
     /// Cancels a running operation, if possible, because its coordination is being aborted.
@@ -509,7 +509,7 @@ pub trait Participant: Send + Sync {
     /// Applies an event, and enforces its timeout. Only called for event sourcing.
     fn apply_event(&self, call: EventCall, reply: Reply<StepAnswer>) {
         let message = format!("store '{}' cannot apply events", call.store);
-        reply.send(StepAnswer::Failed { message, retryable: false });
+        reply.send(barrier::failed(message));
     }
 
     /// Whether [`Participant::apply_event`] also applies all earlier events that the store lacks.

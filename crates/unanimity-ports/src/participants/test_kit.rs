@@ -179,7 +179,7 @@ pub(super) fn with_compensation(operation: Value, compensation: Value) -> Value 
 /// Returns the message of a permanent failure. Any other response fails the test.
 pub(super) fn failed(answer: StepAnswer) -> String {
     match answer {
-        StepAnswer::Failed { message, retryable: false } => message,
+        StepAnswer::Failed { message, retryable: false } => message.text,
         other => panic!("expected a permanent failure, got {other:?}"),
     }
 }
@@ -188,7 +188,7 @@ pub(super) fn failed(answer: StepAnswer) -> String {
 pub(super) fn passing(answer: StepAnswer) -> String {
     match answer {
         StepAnswer::Failed { message, retryable: true } | StepAnswer::Transient { message, .. } => {
-            message
+            message.text
         }
         other => panic!("expected a retryable failure, got {other:?}"),
     }
@@ -206,7 +206,7 @@ pub(super) fn listed(store: &dyn Participant) -> Vec<String> {
 /// Returns the reason for a rejection. Any other vote fails the test.
 pub(super) fn refused(vote: Vote) -> String {
     match vote {
-        Vote::Abort { reason } | Vote::CommittedBefore { reason } => reason,
+        Vote::Abort { reason } | Vote::CommittedBefore { reason } => reason.text,
         other => panic!("expected a rejection, got {other:?}"),
     }
 }

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 use unanimity::consensus::{BEGIN_KEY, Begin, DecisionStatus, Verdict};
+use unanimity::model::failure::{Explanation, FailureKind};
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::intervention::Contradiction;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
@@ -16,6 +17,7 @@ use unanimity::model::value::Value;
 use unanimity::participants::ParticipantError;
 
 use crate::callbacks::call::passes;
+use crate::callbacks::failures;
 use crate::once::intern;
 use crate::values::convert::{Class, to_value};
 
@@ -35,17 +37,24 @@ fn unexpected(answer: &Bound<'_, PyAny>, origin: &str, expected: &str) -> String
     message
 }
 
+fn mistake(message: String) -> Explanation {
+    Explanation::new(message, FailureKind::Error)
+}
+
 pub(crate) fn vote_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) -> Vote {
     let vote = answer.getattr(intern!(answer.py(), "vote"));
     let vote = vote.ok().and_then(|vote| vote.cast_into::<PyString>().ok());
     match vote.as_ref().and_then(|vote| vote.to_str().ok()) {
         Some("COMMIT") => Vote::Commit,
         Some("READ_ONLY") => Vote::ReadOnly,
-        Some("ABORT") => Vote::Abort { reason: text_of(answer, "reason").unwrap_or_default() },
+        Some("ABORT") => {
+            let reason = text_of(answer, "reason").unwrap_or_default();
+            Vote::Abort { reason: Explanation::new(&reason, failures::of_result(answer, &reason)) }
+        }
         _ => {
             let expected = "return a PrepareResult whose vote is \"COMMIT\", \"ABORT\" or \
                             \"READ_ONLY\"";
-            Vote::Unknown { reason: unexpected(answer, &origin(), expected) }
+            Vote::Unknown { reason: mistake(unexpected(answer, &origin(), expected)) }
         }
     }
 }
@@ -143,7 +152,7 @@ pub(crate) fn done_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
         return StepAnswer::Done { result: Value::Null };
     }
     let expected = "return None on success, and raise an exception on failure";
-    let message = unexpected(answer, &origin(), expected);
+    let message = mistake(unexpected(answer, &origin(), expected));
     let is_final = answer
         .getattr("retryable")
         .or_else(|_| answer.get_item("retryable"))
@@ -175,7 +184,7 @@ pub(crate) fn step_answer_of(
         Some("SUCCESS") if work == Work::Execute && is_a(answer, &ABORT_RESULT) => {
             let expected =
                 "return an OperationResult, with status \"FAILED\" if the operation had no effect";
-            StepAnswer::Unknown { message: unexpected(answer, &origin(), expected) }
+            StepAnswer::Unknown { message: mistake(unexpected(answer, &origin(), expected)) }
         }
         Some("SUCCESS") => {
             let result = answer.getattr(intern!(py, "result"));
@@ -190,25 +199,26 @@ pub(crate) fn step_answer_of(
                     let words = bad.describe("result");
                     let message =
                         format!("{} returned a result that cannot be stored: {words}", origin());
-                    return (StepAnswer::Unknown { message }, raised);
+                    return (StepAnswer::Unknown { message: mistake(message) }, raised);
                 }
             }
         }
         Some("FAILED") => {
             let message = text_of(answer, "error_message");
+            let failure = failures::of_result(answer, message.as_deref().unwrap_or_default());
             let message = message.unwrap_or_else(|| format!("{} returned FAILED", origin()));
             if is_a(answer, &UNKNOWN_OPERATION) {
                 let cause = TransientCause::UnknownOperation;
-                return (StepAnswer::Transient { message, cause }, None);
+                return (StepAnswer::Transient { message: message.into(), cause }, None);
             }
             let retryable = answer.getattr(intern!(py, "retryable"));
             let retryable = retryable.and_then(|may| may.is_truthy()).unwrap_or(true);
-            StepAnswer::Failed { message, retryable }
+            StepAnswer::Failed { message: Explanation::new(message, failure), retryable }
         }
         _ if !is_needed && passes(&IS_SUCCESS, answer) => StepAnswer::Done { result: Value::Null },
         _ => {
             let expected = "return an OperationResult whose status is \"SUCCESS\" or \"FAILED\"";
-            StepAnswer::Unknown { message: unexpected(answer, &origin(), expected) }
+            StepAnswer::Unknown { message: mistake(unexpected(answer, &origin(), expected)) }
         }
     };
     (step_answer, None)

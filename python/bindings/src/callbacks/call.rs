@@ -16,6 +16,7 @@ use pyo3::types::{PyBool, PyDict, PyList, PyTuple};
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::sync::lock;
 use unanimity::consensus::{Proposal, Verdict};
+use unanimity::model::failure::{Explanation, FailureKind};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
@@ -28,6 +29,7 @@ use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, P
 use crate::callbacks::answers::{
     acknowledgement_of, done_of, ids_of, step_answer_of, verdict_of, vote_of,
 };
+use crate::callbacks::failures;
 use crate::callbacks::prepare_health::PrepareHealth;
 use crate::errors;
 use crate::observe::traces::TracedCall;
@@ -490,11 +492,12 @@ impl PendingCall {
             CallReply::Vote(reply) => {
                 self.method.health.responded(None);
                 let vote = vote_of(answer, origin);
-                if let (Vote::Abort { .. }, Some(caller)) = (&vote, &self.attachment)
-                    && let Ok(id) =
-                        answer.getattr("_failed_check").and_then(|it| it.extract::<String>())
+                if let (Vote::Abort { reason }, Some(caller)) = (&vote, &self.attachment)
+                    && let Some(failure) = &reason.failure
+                    && let (FailureKind::Condition, Some(id)) =
+                        (failure.kind, &failure.operation_id)
                 {
-                    caller.take_failed_check(&id);
+                    caller.take_failed_check(id);
                 }
                 reply.send(vote);
             }
@@ -580,7 +583,7 @@ impl PendingCall {
             CallReply::Vote(reply) => {
                 let is_unavailable = passes(&IS_OUTAGE, error) || passes(&IS_TIMEOUT, error);
                 self.method.health.responded(is_unavailable.then(|| message.clone()));
-                reply.send(Vote::Unknown { reason: message });
+                reply.send(Vote::Unknown { reason: failures::of_error(error, message) });
             }
             CallReply::Acknowledgement(_, reply) => reply.send(if is_store_bug {
                 Acknowledgement::StoreBug { message }
@@ -588,19 +591,23 @@ impl PendingCall {
                 Acknowledgement::Unknown { message }
             }),
             CallReply::Step(.., reply) if !traceback.is_empty() => {
+                let message = failures::of_error(error, message);
                 let raised = (failure_of(error, message), traceback.into());
                 reply.send(StepAnswer::Raised(Box::new(raised)));
             }
             CallReply::Step(.., reply) | CallReply::Applied(reply) => {
-                reply.send(failure_of(error, message));
+                reply.send(failure_of(error, failures::of_error(error, message)));
             }
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
             CallReply::Verdict(reply) => reply.send(Verdict::lost()),
             CallReply::Handled(then) if passes(&IS_CLOSED, error) => {
-                then(Some(StepAnswer::Transient { message, cause: TransientCause::Paused }));
+                then(Some(StepAnswer::Transient {
+                    message: message.into(),
+                    cause: TransientCause::Paused,
+                }));
             }
-            CallReply::Handled(then) => then(Some(failure_of(error, message))),
+            CallReply::Handled(then) => then(Some(failure_of(error, message.into()))),
             CallReply::Callback(callback) => callback(Err(message)),
         }
     }
@@ -619,7 +626,7 @@ impl CallReply {
     }
 }
 
-fn failure_of(error: &Bound<'_, PyAny>, message: String) -> StepAnswer {
+fn failure_of(error: &Bound<'_, PyAny>, message: Explanation) -> StepAnswer {
     if passes(&IS_PERMANENT, error) {
         StepAnswer::Failed { message, retryable: false }
     } else if passes(&IS_OUTAGE, error) {

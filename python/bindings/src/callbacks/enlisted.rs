@@ -15,12 +15,13 @@ use unanimity::participants::last_resource::{
 };
 
 use crate::callbacks::call::{Argument, CallReply, Method};
+use crate::callbacks::failures;
 use crate::threading::bridge::Shared;
 
 /// Wraps a method `(cluster_id, coordination_id, store_name, read_only)`. It returns `"committed"`,
 /// `"committed_before"` if there is a COMMIT row, in which case the transaction stays open,
-/// `("refused", why)` if the transaction definitely rolled back, or `("away", why)` if the
-/// connection was lost before the commit.
+/// `("refused", why, error)` if the transaction definitely rolled back, or `("away", why, error)`
+/// if the connection was lost before the commit.
 pub(crate) struct EnlistedTransaction(Arc<Method>);
 
 impl EnlistedTransaction {
@@ -54,7 +55,8 @@ fn decide_answer_of(answer: Result<&Bound<'_, PyAny>, String>) -> DecideAnswer {
         Ok("committed_before") => return DecideAnswer::CommittedBefore,
         _ => {}
     }
-    match answer.extract::<(String, String)>() {
+    let refusal = answer.extract::<(String, String, Bound<'_, PyAny>)>();
+    match refusal.map(|(status, why, error)| (status, failures::of_error(&error, why))) {
         Ok((status, reason)) if status == "refused" => DecideAnswer::Refused { reason },
         Ok((status, reason)) if status == "away" => DecideAnswer::Unreachable { reason },
         _ => DecideAnswer::Unknown {

@@ -3,6 +3,7 @@
 pub(super) mod answers;
 pub(super) mod call;
 pub(super) mod enlisted;
+pub(crate) mod failures;
 pub(super) mod ports;
 mod prepare_health;
 pub(super) mod python_store;

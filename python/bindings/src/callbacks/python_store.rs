@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
+use unanimity::model::failure::Explanation;
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
 use unanimity::model::operation::Operation;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
@@ -20,7 +21,7 @@ use unanimity::participants::result_reference::resolve_call;
 use unanimity::participants::workflows::WorkflowWorker;
 use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
-    ParticipantError, PrepareCall, SUBCLASS_IDENTITY,
+    ParticipantError, PrepareCall, SUBCLASS_IDENTITY, barrier,
 };
 use unanimity::protocol::token_floor::TokenFloor;
 
@@ -161,19 +162,30 @@ fn with_request_ids(call: &PrepareCall, reply: Reply<Vote>) -> Reply<Vote> {
     let (request, store) = (Arc::clone(&call.request), call.store.clone());
     reply.from_answer(move |vote| {
         let Vote::Abort { reason } = vote else { return vote };
+        let Explanation { text: reason, mut failure } = reason;
+        if let Some(id) = failure.as_mut().and_then(|it| it.operation_id.as_mut())
+            && !request.operations_of(&store).any(|it| has_own_id(it) && it.id == *id)
+            && let Some(number) = id.rsplit(':').next().and_then(|it| it.parse().ok())
+            && let Some(operation) = request.operations_of(&store).nth(number)
+        {
+            id.clone_from(&operation.id);
+        }
         let prefix = format!("operation '{}:", request.id);
         let corrected = |part: &str| {
             let (number, rest) = part.split_once('\'')?;
             let mut own = request.operations.iter().filter(|it| it.store == store);
             let operation = own.nth(number.parse().ok()?)?;
-            let has_own_id = operation.body.get("operation_id").and_then(Value::as_text).is_some();
-            (!has_own_id).then(|| format!("operation '{}'{rest}", operation.id))
+            (!has_own_id(operation)).then(|| format!("operation '{}'{rest}", operation.id))
         };
         let mut parts = reason.split(&prefix);
         let mut reason = parts.next().unwrap_or_default().to_owned();
         reason.extend(parts.map(|it| corrected(it).unwrap_or_else(|| format!("{prefix}{it}"))));
-        Vote::Abort { reason }
+        Vote::Abort { reason: Explanation { text: reason, failure } }
     })
+}
+
+fn has_own_id(operation: &Operation) -> bool {
+    operation.body.get("operation_id").and_then(Value::as_text).is_some()
 }
 
 impl Participant for PythonStore {
@@ -247,7 +259,7 @@ impl Participant for PythonStore {
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let Some(method) = &self.prepare else {
             let reason = format!("store '{}' has no prepare_transaction()", self.name);
-            return reply.send(Vote::Abort { reason });
+            return reply.send(Vote::Abort { reason: reason.into() });
         };
         let request = Arc::clone(&call.request);
         let reply = if self.numbers_operations { with_request_ids(&call, reply) } else { reply };
@@ -272,14 +284,14 @@ impl Participant for PythonStore {
         };
         let Some(method) = method else {
             let message = format!("store '{}' has no {name}()", self.name);
-            return reply.send(StepAnswer::Failed { message, retryable: false });
+            return reply.send(barrier::failed(message));
         };
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
         let (attachment, timeout) = (call.attachment.clone(), call.timeout);
         let operation = &request.operations[step].id;
         let resolved = match resolve_call(&call, self.is_built_in) {
             Ok(resolved) => resolved,
-            Err(message) => return reply.send(StepAnswer::Failed { message, retryable: false }),
+            Err(message) => return reply.send(barrier::failed(message)),
         };
         let reply = CallReply::Step(work, is_result_needed(&call), reply);
         let argument = Argument::Execute(Box::new((call, resolved)));
@@ -297,7 +309,7 @@ impl Participant for PythonStore {
     fn apply_event(&self, call: EventCall, reply: Reply<StepAnswer>) {
         let Some(method) = &self.apply else {
             let message = format!("store '{}' has no apply_event()", self.name);
-            return reply.send(StepAnswer::Failed { message, retryable: false });
+            return reply.send(barrier::failed(message));
         };
         let (id, stream) = (&call.event.coordination, call.event.stream.as_str());
         let argument = Argument::Event(Arc::clone(&call.event));
@@ -362,7 +374,9 @@ fn clean_up(method: &Arc<Method>, make: MakeArguments, reply: Reply<Result<(), P
     let origin = format!("{}: {}()", method.owner, method.name);
     let callback: ReplyFn = Box::new(move |answer| {
         let done = answer.and_then(|answer| match done_of(answer, || origin.clone()) {
-            StepAnswer::Failed { message, .. } | StepAnswer::Unknown { message } => Err(message),
+            StepAnswer::Failed { message, .. } | StepAnswer::Unknown { message } => {
+                Err(message.text)
+            }
             _ => Ok(()),
         });
         reply.send(done.map_err(ParticipantError::new));

@@ -65,7 +65,7 @@ impl EventHandler for PythonHandler {
                     if !is_last =>
                 {
                     waits.note(&subject, &message, RETRIED, UNTIL_RETRY);
-                    Handled::Failed { message }
+                    Handled::Failed { message: message.text }
                 }
                 Some(
                     StepAnswer::Transient { message, .. }
@@ -73,7 +73,7 @@ impl EventHandler for PythonHandler {
                     | StepAnswer::Failed { message, .. },
                 ) => {
                     note_parked(&waits, &subject, &message);
-                    Handled::Rejected { message }
+                    Handled::Rejected { message: message.text }
                 }
                 Some(_) => Handled::lost(),
             });

@@ -7,10 +7,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use crate::callbacks::failures::facts_of;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyFrozenSet, PyList, PyMapping, PySet, PyTuple};
 use unanimity::base::reply::Reply;
 use unanimity::base::sync::lock;
+use unanimity::model::failure::FailureKind;
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
 use unanimity::model::lock::{Fence, LockMode, ResourceId};
 use unanimity::model::outcome::{Acknowledgement, Vote};
@@ -90,12 +92,15 @@ impl NativeStore {
             let (vote, reason) = match vote {
                 Vote::Commit => ("COMMIT", None),
                 Vote::ReadOnly => ("READ_ONLY", None),
-                Vote::Abort { reason }
-                | Vote::CommittedBefore { reason }
-                | Vote::Unreachable { reason } => ("ABORT", Some(reason)),
-                Vote::Unknown { reason } => ("UNKNOWN", Some(reason)),
+                Vote::Abort { reason } => ("ABORT", Some(reason.split(FailureKind::Rejected))),
+                Vote::CommittedBefore { reason } => {
+                    ("ABORT", Some(reason.split(FailureKind::Duplicate)))
+                }
+                Vote::Unreachable { reason } => ("ABORT", Some(reason.split_outage())),
+                Vote::Unknown { reason } => ("UNKNOWN", Some(reason.split_outage())),
             };
-            bridge.complete(future, Box::new(move |py| plain(py, (vote, reason))));
+            let (reason, facts) = reason.map(|(text, it)| (text, facts_of(it))).unzip();
+            bridge.complete(future, Box::new(move |py| plain(py, (vote, reason, facts))));
         });
         py.detach(|| self.store.prepare(call, reply));
         Ok(())
@@ -460,17 +465,25 @@ fn complete_step(bridge: &Arc<Shared>, future: Py<PyAny>, answer: StepAnswer) {
         StepAnswer::Raised(raised) => return complete_step(bridge, future, raised.0),
         StepAnswer::Done { result } => ("SUCCESS", result, None, true),
         StepAnswer::Failed { message, retryable } => {
-            ("FAILED", Value::Null, Some(message), retryable)
+            let kind = if retryable { FailureKind::Outage } else { FailureKind::Rejected };
+            ("FAILED", Value::Null, Some(message.split(kind)), retryable)
         }
         StepAnswer::Unusable { message }
         | StepAnswer::Unknown { message }
         | StepAnswer::Transient { message, cause: TransientCause::ConnectionLost } => {
-            ("UNKNOWN", Value::Null, Some(message), true)
+            ("UNKNOWN", Value::Null, Some(message.split_outage()), true)
         }
-        StepAnswer::Transient { message, .. } => ("FAILED", Value::Null, Some(message), true),
+        StepAnswer::Transient { message, cause: TransientCause::Conflict } => {
+            ("FAILED", Value::Null, Some(message.split(FailureKind::Conflict)), true)
+        }
+        StepAnswer::Transient { message, .. } => {
+            ("FAILED", Value::Null, Some(message.split_outage()), true)
+        }
     };
-    let make =
-        move |py: Python<'_>| plain(py, (status, from_value(py, &result)?, message, retryable));
+    let (message, facts) = message.map(|(text, it)| (text, facts_of(it))).unzip();
+    let make = move |py: Python<'_>| {
+        plain(py, (status, from_value(py, &result)?, message, retryable, facts))
+    };
     bridge.complete(future, Box::new(make));
 }
 

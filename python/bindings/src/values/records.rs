@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::callbacks::failures;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::engine::RecoveryReport;
@@ -31,6 +32,7 @@ pub(crate) fn result(
     cause: Option<&Py<PyAny>>,
 ) -> PyResult<Py<PyAny>> {
     static CLASS: Class = Class::new("unanimity._types", "CoordinationResult");
+    static FAILURE: Class = Class::new("unanimity._types", "Failure");
     let stores: Vec<&str> = result.stores.iter().map(StoreName::as_str).collect();
     let outcome = &result.outcome;
     let made = CLASS.get(py)?.call1((
@@ -44,6 +46,16 @@ pub(crate) fn result(
         outcome.operations_failed,
         outcome.code.as_deref(),
     ))?;
+    if let Some(failure) = outcome.failure() {
+        let failure = FAILURE.get(py)?.call((), Some(&failures::to_dict(py, failure)?))?;
+        made.setattr(intern!(py, "failure"), failure)?;
+    }
+    if !result.results.is_empty() {
+        let results = made.getattr(intern!(py, "results"))?;
+        for (id, value) in &result.results {
+            results.set_item(id, from_value(py, value)?)?;
+        }
+    }
     if let Some(cause) = cause {
         made.setattr(intern!(py, "_cause"), cause)?;
     }
@@ -117,6 +129,7 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     });
     dict.set_item("reason", reason.transpose()?)?;
     dict.set_item("outcome", stored.outcome.as_ref().map(|o| outcome(py, o)).transpose()?)?;
+    dict.set_item("failure", stored.failure().map(|it| failures::to_dict(py, it)).transpose()?)?;
     if stored.outcome.is_none() {
         dict.set_item("open_outcome", outcome(py, &open_outcome(stored))?)?;
     }

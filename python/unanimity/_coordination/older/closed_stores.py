@@ -18,7 +18,13 @@ from ..._engine import RUN_KEY, check_request
 from ..._exceptions import InvalidRequest
 from ..._runtime.attempt import calling_attempt
 from ..._runtime.bridge import in_thread
-from ..._types import CoordinationRequest, CoordinationResult, CoordinationType, TransactionState
+from ..._types import (
+    CoordinationRequest,
+    CoordinationResult,
+    CoordinationType,
+    Failure,
+    TransactionState,
+)
 from .blocks import Block, Blocks
 
 if TYPE_CHECKING:
@@ -79,7 +85,8 @@ async def refusal_if_new(
         return None
     message, stores = met[0].message, list(request.participating_stores)
     return CoordinationResult(
-        id, False, TransactionState.FAILED, message, 0, stores, 0, 0, "store.paused"
+        *(id, False, TransactionState.FAILED, message, 0, stores, 0, 0, "store.paused"),
+        failure=Failure("outage", is_temporary=True),
     )
 
 

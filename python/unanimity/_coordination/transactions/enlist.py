@@ -166,7 +166,7 @@ class EnlistedTransaction:
         """
         self.commit_requested = True
         if self._open is None or self._is_released:
-            return "refused", "the enlisted transaction was already rolled back"
+            return "refused", "the enlisted transaction was already rolled back", None
         self._decided = asyncio.get_running_loop().create_future()
         try:
             row = (cluster, coordination, store, read_only)
@@ -190,7 +190,7 @@ class EnlistedTransaction:
             self._is_unchecked = self._xid is not None and not isinstance(error, InvalidUse)
             word = "away" if connection.is_lost(error) else "refused"
             await self._roll_back()
-            return word, without_values(error)
+            return word, without_values(error), error
         except BaseException:
             await self._roll_back()
             raise
@@ -203,7 +203,7 @@ class EnlistedTransaction:
             )
             await self._roll_back()
             if is_settled and not await self._has_committed(row):
-                return "refused", without_values(error)
+                return "refused", without_values(error), error
             raise
         self._open = None
         # PostgreSQL responds to the COMMIT of a failed transaction with a rollback, not an error.

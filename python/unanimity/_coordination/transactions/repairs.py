@@ -16,7 +16,7 @@ from ..._base.timeouts import with_timeout
 from ..._engine import HELD_LOCKS_KEY, Coordinator, guard_of, key_text, resource_of_key
 from ..._exceptions import UnanimityError
 from ..._runtime.loop_thread import waiting_thread
-from ..._types import CoordinationRequest, CoordinationResult, TransactionState
+from ..._types import CoordinationRequest, CoordinationResult, Failure, TransactionState
 
 if TYPE_CHECKING:
     from ..service import ServiceCore
@@ -95,7 +95,9 @@ class UnseenRepairs:
                 )
                 state, stores = TransactionState.ABORTED, request.participating_stores
                 return CoordinationResult(
-                    request.coordination_id, False, state, message, 0, stores, 0, 0, UNSEEN_REPAIR
+                    *(request.coordination_id, False, state, message, 0, stores, 0, 0),
+                    code=UNSEEN_REPAIR,
+                    failure=Failure("conflict", is_temporary=True),
                 )
         return None
 

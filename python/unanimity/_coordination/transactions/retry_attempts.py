@@ -29,7 +29,7 @@ from ..._exceptions import (
     UnanimityError,
 )
 from ..._stores import own_method
-from ..._types import CoordinationResult, Outcome
+from ..._types import _ANOTHER_ID, CoordinationResult, Outcome
 from ..._values.capture import snapshot
 from ..internals import Internals
 from .earlier_changes import EarlierChanges
@@ -254,7 +254,7 @@ class Retry(Attempts):
         try:
             await self.recover(error)
         except TransactionAborted as last:
-            if last is error and last.retryable:
+            if last is error and (last.retryable or last.hint == _ANOTHER_ID):
                 # Another caller of this id may still commit, so a new id would repeat the work.
                 last.hint = "to try again, call retry() with the same id"
             raise

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 from ..._base.formatting import enum_value
 from ..._base.ids import ID_CHARACTERS_MAX
 from ..._exceptions import ConsensusError, InvalidRequest, JournalError
-from ..._types import _RETRYABLE, CoordinationRequest, CoordinationResult, Outcome
+from ..._types import CoordinationRequest, CoordinationResult, Outcome
 from ..._values.capture import snapshot
 from ..adapters import converted_request
-from .retry_attempts import COMMITTED_BEFORE, LATER_KEY, Attempts
+from .retry_attempts import LATER_KEY, Attempts
 
 if TYPE_CHECKING:
     from ..service import ServiceCore
 
-# Aborts that end a call, like a failed check. Other votes to abort may stem from a conflict.
+# These end a call although a later attempt may succeed.
 _FINAL = ("transaction.aborted.requested", "transaction.aborted.closed")
 
 
@@ -51,20 +51,21 @@ class RequestRetry(Attempts):
     async def continues_after(self, result: CoordinationResult) -> bool:
         """Wait until the next attempt may start, or return False if `result` ends the call."""
         is_aborted = result.outcome is Outcome.ABORTED
-        if not _RETRYABLE.get(result.code or "", is_aborted):
+        if result.failure is None or result.failure.kind == "duplicate":
             return False
         if is_aborted and result._is_repeated:
+            # Even after a permanent failure, an earlier call may have committed under a later id.
             self._number += 1
             return True
         self._remaining -= 1
-        if self._remaining <= 0 or result.code in _FINAL or "_failed_checks" in vars(result):
+        if self._remaining <= 0 or not result.failure.is_temporary or result.code in _FINAL:
             return False
         await self._backoff.sleep()
         # Unless its abort is known to be recorded, the id can still commit, and is used again.
         with suppress(JournalError, ConsensusError):
             status = await self._service._status_of(self._next_id()) if is_aborted else None
-            if status is not None and status.outcome is Outcome.ABORTED:
-                self._number += status.code != COMMITTED_BEFORE
+            if status is not None and status.outcome is Outcome.ABORTED and status.failure:
+                self._number += status.failure.kind != "duplicate"
         return True
 
     def request(self) -> CoordinationRequest:

@@ -19,7 +19,7 @@ from ..._base.module_names import keep_module_name
 from ..._base.times import fields_in
 from ..._base.workflow_names import activity_of
 from ..._exceptions import InvalidRequest
-from ..._types import CoordinationType, Outcome, TransactionState
+from ..._types import CoordinationType, Failure, Outcome, TransactionState
 from ..._views.frames import Column, Framed, to_arrow, to_pandas
 from ..._views.model import View
 from ..._views.viewed import Drawn, Printed, Viewed
@@ -165,6 +165,8 @@ class CoordinationRecord(Drawn):
     updated_at: datetime
     completed_at: datetime | None
     saga_id: str | None = None
+    failure: Failure | None = None
+    """What has failed, as in `CoordinationResult.failure`."""
 
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> CoordinationRecord:
@@ -179,6 +181,7 @@ class CoordinationRecord(Drawn):
                 "reason": reason.get("message"),
                 "outcome": Outcome(outcome["kind"]) if outcome else None,
                 "code": outcome.get("code"),
+                "failure": Failure(**row["failure"]) if row.get("failure") else None,
                 "operations_completed": outcome.get("operations_completed", 0),
                 "operations_failed": outcome.get("operations_failed", 0),
                 "stores": [StoreRecord.from_engine(store) for store in row["stores"]],

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from ..._observe.history.reader import HistoryReader
 
 # The fields of a coordination's row that have the application's values or messages.
-_WITH_VALUES = ("operations", "metadata", "error_message", "reason", "steps", "stores", "run")
+_WITH_VALUES = (
+    *("operations", "metadata", "error_message", "reason", "failure"),
+    *("steps", "stores", "run"),
+)
 
 
 def arguments_by_name(reader: HistoryReader, run_id: str, given: Any) -> Any:

@@ -23,7 +23,7 @@ from ..._coordination.outcome_lookup import status_for_caller
 from ..._exceptions import LockError
 from ..._observe.history.records import ALL, CoordinationRecord
 from ..._runtime.bridge import in_thread
-from ..._types import CoordinationResult, TransactionState
+from ..._types import CoordinationResult, Failure, TransactionState
 from ..._workflows.client.dispatcher_listing import (
     QueueList,
     ScheduleList,
@@ -203,4 +203,5 @@ def _result(row: dict[str, Any] | None, id: str) -> CoordinationResult | None:
         operations_completed=outcome.get("operations_completed", 0),
         operations_failed=outcome.get("operations_failed", 0),
         code=outcome.get("code"),
+        failure=Failure(**row["failure"]) if row.get("failure") else None,
     )

@@ -73,14 +73,31 @@ Holder = tuple[str, ...]
 class Refused(Exception):
     """The operations were rejected, and nothing was staged."""
 
+    kind = "rejected"
+    """The kind of failure."""
+
+
+class Vetoed(Refused):
+    """The `check` method of the application's store has rejected a value."""
+
+    kind = "veto"
+
+
+class Fenced(Refused):
+    """A later holder of a lock has used the store."""
+
+    kind = "conflict"
+
 
 class CheckFailed(Refused):
     """A `check` operation has found other data than it expects."""
 
+    kind = "condition"
+
     def __init__(self, operation: Mapping[str, Any], found: str) -> None:
         """`found` describes the data."""
         super().__init__(f"the check failed: {found}")
-        self.operation_id: str | None = operation.get("operation_id")
+        self.operation = operation
 
 
 class StagedDataLost(Exception):
@@ -90,9 +107,13 @@ class StagedDataLost(Exception):
 class RefusedForNow(Refused):
     """A transient rejection: the same operations may be accepted later."""
 
+    kind = "outage"
+
 
 class KeyLocked(RefusedForNow):
     """Another transaction or step has locked the key."""
+
+    kind = "conflict"
 
 
 @dataclass(frozen=True)
@@ -326,7 +347,7 @@ class Staging(ABC):
             select = "SELECT mode, token FROM fences WHERE resource = ?"
             for other, highest in connection.execute(select, (resource,)).fetchall():
                 if int(token) < highest and other not in _COMPATIBLE_MODES[mode]:
-                    raise Refused(
+                    raise Fenced(
                         f"the lock on '{resource}' was lost: a later holder has the {other} "
                         f"token {highest}, but this transaction has the {mode} token {int(token)}"
                     )

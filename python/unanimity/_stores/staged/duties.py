@@ -37,6 +37,7 @@ from .. import (
     PrepareRequest,
     PrepareResult,
 )
+from ..answers import with_failure
 from ..refusals import denial_of, refusal_of
 from .area import (
     Change,
@@ -259,6 +260,8 @@ class StagedDuties(IStorageStore):
     def _close_all(self) -> None:
         self._staging.close()
 
+    _numbers_operations = True
+
     # ---- two-phase commit ---------------------------------------------------------------------
 
     def _prepare(self, request: PrepareRequest) -> PrepareResult:
@@ -292,9 +295,10 @@ class StagedDuties(IStorageStore):
                     raise
             except Refused as refused:
                 result = PrepareResult(self.store_name, "ABORT", str(refused))
-                if isinstance(refused, CheckFailed):
-                    vars(result)["_failed_check"] = refused.operation_id
-                return result
+                id = _id_of_check(refused, request)
+                return with_failure(
+                    result, (refused.kind, id, None, None, _veto(refused.kind, result.reason))
+                )
         return PrepareResult(self.store_name, "COMMIT")
 
     def _checked_changes(
@@ -451,7 +455,7 @@ class StagedDuties(IStorageStore):
             while (record := record or self._staging.step(step, work)) is None:
                 self._record_intent(step, work, operation)
         except Refused as refused:
-            return self._failed(str(refused), is_final=not isinstance(refused, RefusedForNow))
+            return self._failed(str(refused), not isinstance(refused, RefusedForNow), refused.kind)
         if not record.is_done and (failure := self._finish(step, work, record.changes)) is not None:
             return failure
         return OperationResult(self.store_name, "SUCCESS", record.result)
@@ -483,11 +487,26 @@ class StagedDuties(IStorageStore):
         self._delete_markers_if_any(self._markers_of(changes))
         return None
 
-    def _failed(self, message: str, is_final: bool) -> OperationResult:
-        return OperationResult(self.store_name, "FAILED", None, message, retryable=not is_final)
+    def _failed(self, message: str, is_final: bool, kind: str = "") -> OperationResult:
+        result = OperationResult(self.store_name, "FAILED", None, message, retryable=not is_final)
+        kind = kind or ("rejected" if is_final else "outage")
+        return with_failure(result, (kind, None, None, None, _veto(kind, message)))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(name={self.store_name!r})"
 
 
 keep_module_name(__name__)
+
+
+def _id_of_check(refused: Refused, request: PrepareRequest) -> str | None:
+    """Return the id of a failed check. The engine corrects a default id, which counts from 0."""
+    if not isinstance(refused, CheckFailed):
+        return None
+    check, prefix = refused.operation, request.transaction_id
+    ids = (f"{prefix}:{n}" for n, it in enumerate(request.operations) if it is check)
+    return check.get("operation_id") or next(ids, None)
+
+
+def _veto(kind: str, reason: str | None) -> str | None:
+    return reason if kind == "veto" else None

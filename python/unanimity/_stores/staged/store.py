@@ -13,7 +13,7 @@ from ..._exceptions import ConfigError
 from .. import is_async
 from ..listing import Keys, pages_of
 from ..operations import AddOperation, KeyValueOperations
-from .area import Change, CheckFailed, Refused
+from .area import Change, CheckFailed, Refused, Vetoed
 from .async_methods import completed
 from .duties import StagedDuties, in_thread, staging_at
 from .sqlite_area import TextStaging
@@ -247,7 +247,8 @@ class StagedStore(StagedDuties):
                 if self._refusal_of(error) is None:
                     # The client uses this ValueError to report that the server did not respond.
                     raise
-                raise Refused(str(error)) from None
+                is_built_in = type(self).__module__.startswith("unanimity.")
+                raise (Refused if is_built_in else Vetoed)(str(error)) from None
         if changed := [key_of(one) for one in operations if one.get("type") != "check"]:
             self._check_keys(changed)
         changes: dict[str, Change] = {}

@@ -15,7 +15,7 @@ from ..._coordination.internals import Internals
 from ..._engine import RunHistory
 from ..._exceptions import InvalidRequest
 from ..._observe.history.records import CoordinationRecord
-from ..._types import CoordinationResult, TransactionState
+from ..._types import CoordinationResult, Failure, TransactionState
 from ..replay.error_policy import PAUSE_SECONDS
 from ..replay.inline_step_fingerprints import without_fingerprint
 
@@ -44,6 +44,9 @@ def describe_or_step(reader: HistoryReader, id: str) -> dict[str, Any] | None:
     return None if run is None else _row_of(id, run, reader.read_run(call[0]))
 
 
+_RAISED = Failure("error", is_temporary=False)
+
+
 async def step_in(service: ServiceCore, id: str) -> CoordinationRecord | None:
     """Return the record of the step with this id, if there is one."""
     if (call := call_in(id)) is None:
@@ -64,6 +67,7 @@ def result_of_step(step: CoordinationRecord) -> CoordinationResult:
     return CoordinationResult(
         *(step.coordination_id, is_done, step.state, step.error_message, took),
         *(step.participating_stores, step.operations_completed, step.operations_failed, step.code),
+        failure=None if is_done or step.state is TransactionState.PREPARING else _RAISED,
     )
 
 

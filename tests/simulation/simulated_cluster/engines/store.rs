@@ -125,7 +125,7 @@ impl Server {
             && (is_delivery || call.work == Work::Compensate)
             && !lock(&self.by_hand).repaired.contains(&id);
         if is_broken {
-            return StepAnswer::Failed { message: "it is broken".to_owned(), retryable: false };
+            return StepAnswer::Failed { message: "it is broken".into(), retryable: false };
         }
         self.change(&id, |reply| self.store.execute(call, reply))
     }
@@ -226,7 +226,7 @@ impl Participant for Connection {
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
-        let if_down = Vote::Unreachable { reason: "it is down".to_owned() };
+        let if_down = Vote::Unreachable { reason: "it is down".into() };
         let what = (format!("prepare {}", call.id()), false);
         self.send(what, (reply, if_down), move |it, host| it.prepare(host, call));
     }
@@ -242,7 +242,7 @@ impl Participant for Connection {
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         let (message, cause) = ("it is down".to_owned(), TransientCause::Unreachable);
         let what = (format!("{} {}", call.work.as_str(), call.operation().id), false);
-        let if_down = StepAnswer::Transient { message, cause };
+        let if_down = StepAnswer::Transient { message: message.into(), cause };
         self.send(what, (reply, if_down), move |it, _| it.execute(call));
     }
 

@@ -207,6 +207,7 @@ impl Choreography {
             TransactionState::Aborted => Outcome {
                 code: Some(reason.map_or("transaction.aborted", |reason| &reason.code).to_owned()),
                 message: reason.map(|reason| reason.message.clone()),
+                failure: self.lifecycle.failure(),
                 ..all(OutcomeKind::Aborted)
             },
             _ => {

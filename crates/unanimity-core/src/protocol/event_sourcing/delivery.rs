@@ -77,11 +77,11 @@ mod tests {
     }
 
     fn passing(cause: TransientCause) -> StepAnswer {
-        StepAnswer::Transient { message: "refused".to_owned(), cause }
+        StepAnswer::Transient { message: "refused".into(), cause }
     }
 
     fn unknown() -> StepAnswer {
-        StepAnswer::Unknown { message: "no such column".to_owned() }
+        StepAnswer::Unknown { message: "no such column".into() }
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
         let last = after(answers).pop();
         let message = "no such column".to_owned();
         assert_eq!(last, Some(NextDelivery::Park { attempts: 3, message }));
-        let final_word = StepAnswer::Failed { message: "never".to_owned(), retryable: false };
+        let final_word = StepAnswer::Failed { message: "never".into(), retryable: false };
         let parked = NextDelivery::Park { attempts: 1, message: "never".to_owned() };
         assert_eq!(after([final_word]), [parked]);
     }

@@ -32,10 +32,12 @@ pub use rules::{Rule, State, TRANSITIONS, Transition};
 
 use std::fmt::Write as _;
 
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::{StoreName, StreamId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::ConsistencyLevel;
+use crate::model::stream::EventDraft;
 use crate::model::time::Timestamp;
 
 use super::lifecycle::{self, Assignment, Header, Lifecycle, quoted};
@@ -187,6 +189,7 @@ impl EventSourcing {
         let message = reason.map(|reason| reason.message.clone());
         let build_outcome = |kind, code: Option<&str>, message| Outcome {
             code: code.map(str::to_owned),
+            failure: self.lifecycle.failure(),
             message,
             ..Outcome::for_all_operations(kind, state, request.operations.len())
         };
@@ -243,7 +246,11 @@ impl EventSourcing {
             Input::Projected { participant } => self.projected(now, participant),
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
             Input::VersionRefused { stream, expected, actual } if !is_over => {
-                self.version_refused(version_reason(&stream, expected, actual))
+                let mut events = self.lifecycle.request().operations.iter();
+                let event = events
+                    .find(|it| EventDraft::of(it).is_ok_and(|it| it.stream == stream.as_str()));
+                let failure = event.map(|it| Failure::from(FailureKind::Version).at(it));
+                self.version_refused(version_reason(&stream, expected, actual).with(failure))
             }
             Input::LockLost { .. } | Input::Overruled(_) => self.lifecycle.ignored(),
             _ => return Err(self.lifecycle.impossible(input.name())),

@@ -434,7 +434,8 @@ impl Eventual {
     ) {
         let work = Work::Execute;
         let is_new = !self.is_rebuilt && self.lifecycle.request().root.is_none();
-        let failure = self.progress[step].note_traceback(Work::Execute, failure.for_new(is_new));
+        let failure = failure.for_new(is_new).at(&self.lifecycle.request().operations[step]);
+        let failure = self.progress[step].note_traceback(Work::Execute, failure);
         let retries = self.plan.steps[step].retries;
         // An outage consumes retries only if the caller set a limit that can be reached. It never
         // consumes the retries of a compensation, and an eventual hop of a choreographed saga is a
@@ -724,6 +725,10 @@ impl Eventual {
             state: self.public_state(),
             code,
             message,
+            failure: match self.progress.parked().first() {
+                Some(step) => self.progress[*step].cause(),
+                None => self.lifecycle.failure(),
+            },
             operations_completed: number(self.progress.done()),
             operations_failed: number(self.progress.parked().len() + self.progress.failed()),
         }

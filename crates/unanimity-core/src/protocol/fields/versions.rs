@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::StreamId;
 use crate::model::notes::DERIVED_VERSION_KEY;
 use crate::model::record::Reason;
@@ -68,7 +69,8 @@ pub fn unchecked_streams(request: &CoordinationRequest) -> Result<Vec<Unchecked>
                      stream again and retry",
                     draft.stream
                 );
-                return Err(Reason::new("transaction.aborted.version", message));
+                let failure = Failure::from(FailureKind::Version).at(operation);
+                return Err(Reason::new("transaction.aborted.version", message).with(Some(failure)));
             }
         }
         stream.events += 1;

@@ -21,6 +21,7 @@ pub use subject::{Mention, Subject, is_short_number};
 
 use self::subject::strongest;
 use super::workflow::History;
+use crate::model::failure::Failure;
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{
     CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, REFERENCES_KEY,
@@ -84,6 +85,7 @@ impl Record {
             }
             Self::Decision { reason, decision: _, read_only: _, receipts: _ } => {
                 found.texts.extend(reason.as_ref().map(|reason| reason.message.as_str()));
+                found.failure(reason.as_ref().and_then(|reason| reason.failure.as_deref()));
             }
             Self::End { outcome, stores, steps } => found.end(outcome, stores, steps),
             Self::StepDone { result, step: _, work: _ } => found.value(result),
@@ -98,7 +100,9 @@ impl Record {
                 is_final: _,
                 is_passing: _,
                 intervention: _,
+                failure,
             } => {
+                found.failure(failure.as_deref());
                 found.texts.push(message);
                 found.tracebacks.extend(traceback.as_deref());
             }
@@ -161,6 +165,10 @@ impl<'a> Footprint<'a> {
 
     fn value(&mut self, value: &'a Value) {
         self.values.push(("", Cow::Borrowed(value)));
+    }
+
+    fn failure(&mut self, failure: Option<&'a Failure>) {
+        self.texts.extend(failure.and_then(Failure::text));
     }
 
     fn stored(&mut self, stored: &'a Stored, history: &History) {
@@ -296,7 +304,9 @@ impl<'a> Footprint<'a> {
             code: _,
             operations_completed: _,
             operations_failed: _,
+            failure,
         } = outcome;
+        self.failure(failure.as_deref());
         self.texts.extend(message.as_deref());
         for store in stores {
             let StoreSummary {
@@ -350,7 +360,9 @@ impl<'a> Footprint<'a> {
                 compensated_at: _,
                 parked_at: _,
                 intervention: _,
+                failure,
             } = step;
+            self.failure(failure.as_deref());
             self.values.extend(result.iter().map(|result| ("", Cow::Borrowed(result))));
             self.texts.extend(note.iter().chain(redrives).map(String::as_str));
             self.tracebacks.extend(tracebacks.iter().map(|it| it.text.as_str()));

@@ -82,6 +82,7 @@ pub(super) fn decision(decision: Decision) -> Record {
 
 pub(super) fn end() -> Record {
     let outcome = Outcome {
+        failure: None,
         kind: OutcomeKind::Committed,
         state: TransactionState::Committed,
         code: None,

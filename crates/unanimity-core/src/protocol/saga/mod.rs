@@ -751,7 +751,7 @@ impl Saga {
             Input::DecisionRead(standing) => self.decision_read(now, standing),
             Input::Overruled(standing) => self.overruled(now, standing)?,
             Input::AbortRequested { reason, is_for_step: true } => {
-                self.abort_requested(now, Reason::new("transaction.aborted.step", reason))
+                self.abort_requested(now, self.overrun_reason(reason))
             }
             Input::AbortRequested { reason, .. } => {
                 self.abort_requested(now, lifecycle::requested_reason(&reason))

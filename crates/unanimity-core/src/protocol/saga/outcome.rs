@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Reason;
 use crate::model::step::Work;
@@ -40,14 +41,25 @@ impl Saga {
         let note = note.unwrap_or("no reason given");
         let tries = tries(progress.attempts_of(Work::Execute));
         let message = format!("{} failed after {tries}: {note}", self.name(step));
-        Reason::new("transaction.aborted.step", message)
+        Reason { failure: progress.cause(), ..Reason::new("transaction.aborted.step", message) }
     }
 
     pub(super) fn timeout_reason(&self) -> Reason {
         let waited = self.lifecycle.request().timeout;
         let open = self.names(|_, progress| !progress.is_done());
         let message = format!("timed out after {waited:?} with unfinished operations: {open}");
+        let is_running = |it: &StepProgress| !it.is_done() && it.attempts_of(Work::Execute) > 0;
+        let late = self.steps.progress.iter().position(is_running);
+        let late = late.map(|step| &self.lifecycle.request().operations[step]);
         Reason::new("transaction.aborted.timeout", message)
+            .with(late.map(|it| Failure::from(FailureKind::Timeout).at(it)))
+    }
+
+    /// The abort reason for a step that has used up its time, and that its store cannot end.
+    pub(super) fn overrun_reason(&self, message: String) -> Reason {
+        let failure = self.timeout_reason().failure;
+        let failure = failure.or_else(|| Some(Box::new(FailureKind::Timeout.into())));
+        Reason { failure, ..Reason::new("transaction.aborted.step", message) }
     }
 
     pub(super) fn alert(&self, step: usize) -> String {
@@ -120,7 +132,15 @@ impl Saga {
             _ => (OutcomeKind::Unknown, None, None),
         };
         let (operations_completed, operations_failed) = self.operation_counts(kind);
-        Outcome { kind, state, code, message, operations_completed, operations_failed }
+        let failure = match kind {
+            // The code "transaction.aborting" does not say why.
+            OutcomeKind::Aborted => Some(Box::new(self.lifecycle.abort_reason().cause())),
+            OutcomeKind::Heuristic => {
+                self.steps.progress.iter().find(|it| it.is_parked()).and_then(StepProgress::cause)
+            }
+            _ => None,
+        };
+        Outcome { kind, state, code, message, operations_completed, operations_failed, failure }
     }
 
     fn committing_report(&self) -> Report {
@@ -133,7 +153,7 @@ impl Saga {
     }
 
     fn abort_report(&self) -> Report {
-        let Reason { code, mut message } = self.lifecycle.abort_reason();
+        let Reason { code, mut message, .. } = self.lifecycle.abort_reason();
         let open =
             self.names(|step, progress| progress.is_in_flight() || self.needs_compensation(step));
         // A step may still be in effect, and a caller that saw a plain abort might repeat the

@@ -128,7 +128,8 @@ impl Saga {
                 self.done(now, step, work, Arc::new(result), effects);
             }
             Err(failure) => {
-                let failure = failure.for_new(self.is_new());
+                let operation = &self.lifecycle.request().operations[step];
+                let failure = failure.for_new(self.is_new()).at(operation);
                 let failure = self.steps.progress[step].note_traceback(work, failure);
                 match work {
                     Work::Execute => self.attempt_failed(now, step, failure, effects),

@@ -468,7 +468,7 @@ impl TwoPhase {
     /// Marks the last resource's vote as unknown if it has been called.
     fn presume_last_unknown(&mut self, now: Timestamp) {
         if let Some(last) = self.last.filter(|last| self.participants[*last].is_preparing()) {
-            let reason = "its response was lost".to_owned();
+            let reason = "its response was lost".into();
             self.participants[last].voted(now, Vote::Unknown { reason });
         }
     }

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::StoreName;
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
@@ -104,7 +105,17 @@ impl TwoPhase {
             }
             _ => ("transaction.aborted.no_vote", format!("store '{store}' did not vote: {note}")),
         };
-        Reason::new(code, message)
+        Reason::new(code, message).with(self.failure_of(participant))
+    }
+
+    /// The failure in a store's vote, with the store, and the operation if there is only one.
+    fn failure_of(&self, participant: &ParticipantState) -> Option<Failure> {
+        let failure = participant.failure.clone()?.in_store(&participant.store);
+        let mut own = self.lifecycle.request().operations_of(&participant.store);
+        Some(match (own.next(), own.next()) {
+            (Some(only), None) => failure.at(only),
+            _ => failure,
+        })
     }
 
     /// Whether a store that has just failed to prepare has used up [`timeout_for_store`].
@@ -127,7 +138,13 @@ impl TwoPhase {
             .and_then(|it| Some(format!("; store '{}' reports: {}", it.store, it.note.as_deref()?)))
             .unwrap_or_default();
         let message = format!("timed out: no vote within {waited:?} from {silent}{cause}");
-        Reason::new("transaction.aborted.timeout", message)
+        let late = given_up.or_else(|| self.participants.iter().find(|it| it.is_preparing()));
+        let failure = late.map(|late| match self.failure_of(late) {
+            Some(it) if !matches!(it.kind, FailureKind::Outage | FailureKind::Rejected) => it,
+            Some(it) => Failure { kind: FailureKind::Timeout, is_temporary: true, ..it },
+            None => Failure::from(FailureKind::Timeout).in_store(&late.store),
+        });
+        Reason::new("transaction.aborted.timeout", message).with(failure)
     }
 
     pub(super) fn alert(&self, store: &StoreName, expected: Decision, message: &str) -> String {
@@ -175,7 +192,16 @@ impl TwoPhase {
             _ => (OutcomeKind::Unknown, None, None),
         };
         let (operations_completed, operations_failed) = self.operation_counts(kind);
+        let contradicting = self.participants.iter().find(|it| it.has_contradicted);
+        let failure = match (kind, contradicting) {
+            (OutcomeKind::Heuristic, Some(it)) => {
+                Some(Box::new(Failure::from(FailureKind::Heuristic).in_store(&it.store)))
+            }
+            (OutcomeKind::Aborted, _) => self.lifecycle.failure(),
+            _ => None,
+        };
         self.with_dropped(Outcome {
+            failure,
             kind,
             state,
             code,
@@ -219,7 +245,7 @@ impl TwoPhase {
     }
 
     fn abort_report(&self, delivering: bool) -> (OutcomeKind, Option<String>, Option<String>) {
-        let Reason { code, mut message } = self.lifecycle.abort_reason();
+        let Reason { code, mut message, .. } = self.lifecycle.abort_reason();
         if delivering {
             let silent =
                 names(self.participants.iter().filter(|participant| !participant.is_settled()));

@@ -3,6 +3,7 @@
 //! Invariants: a participant is done when it needs no further calls. It is never done before it has
 //! responded to prepare, because a late vote to commit must still be rolled back.
 
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::StoreName;
 use crate::model::intervention::Contradiction;
 use crate::model::outcome::{Decision, Receipt, StoreSummary, Vote};
@@ -95,6 +96,8 @@ pub(super) struct ParticipantState {
     pub(super) abort_cause: AbortCause,
     /// The reason for the vote, or the last error.
     pub(super) note: Option<String>,
+    /// Why it has not voted in favor.
+    pub(super) failure: Option<Box<Failure>>,
     /// The receipt that is passed to the store with a decision written by version 0.1.0.
     pub(super) receipt: Option<Receipt>,
     prepare_asked_at: Option<Timestamp>,
@@ -117,6 +120,7 @@ impl ParticipantState {
             dropped: 0,
             abort_cause: AbortCause::Refused,
             note: None,
+            failure: None,
             receipt: None,
             prepare_asked_at: None,
             voted_at: None,
@@ -139,14 +143,18 @@ impl ParticipantState {
         let (vote_kind, note) = match vote {
             Vote::Commit => (VoteKind::Commit, None),
             Vote::ReadOnly => (VoteKind::ReadOnly, None),
-            Vote::Abort { reason }
-            | Vote::CommittedBefore { reason }
-            | Vote::Unreachable { reason } => (VoteKind::Abort, Some(reason)),
-            Vote::Unknown { reason } => (VoteKind::Unknown, Some(reason)),
+            Vote::Abort { reason } => (VoteKind::Abort, Some(reason.split(FailureKind::Rejected))),
+            Vote::CommittedBefore { reason } => {
+                (VoteKind::Abort, Some(reason.split(FailureKind::Duplicate)))
+            }
+            Vote::Unreachable { reason } => (VoteKind::Abort, Some(reason.split_outage())),
+            Vote::Unknown { reason } => {
+                (VoteKind::Unknown, Some(reason.split(FailureKind::Outage)))
+            }
         };
         self.prepare = Prepare::Voted(vote_kind);
         self.voted_at = Some(now);
-        self.note = note;
+        (self.note, self.failure) = note.map(|(text, failure)| (text, Box::new(failure))).unzip();
         vote_kind
     }
 

@@ -18,9 +18,11 @@ use super::rules::function::Rule;
 use super::steps::open_calls::Group;
 use super::{Effects, Lifecycle, PAUSE, Phase, RunMachine, Start, Suspension, Workflow};
 use crate::model::event::CoordinationEvent;
+use crate::model::failure::FailureKind;
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::record::Reason;
 use crate::model::record::{Durability, Record};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
@@ -273,6 +275,7 @@ impl Workflow {
         out.extend(self.unread_warning().map(|it| Effect::Run(RunEffect::Warn(it))));
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
         let completed = CoordinationEvent::Completed {
+            failure: outcome.failure().map(|it| it.kind),
             id,
             success,
             state,
@@ -369,6 +372,7 @@ pub(crate) fn outcome_of(completion: &Completion) -> Outcome {
         Completion::Raised { message, .. } => ("transaction.aborted.step", message),
         Completion::Stopped { message, .. } => ("transaction.aborted.requested", message),
     };
+    let raised = matches!(completion, Completion::Raised { .. }).then(|| FailureKind::Error.into());
     Outcome::for_all_operations(OutcomeKind::Aborted, TransactionState::Aborted, 1)
-        .because(code, shortened(message.clone()))
+        .for_reason(Reason::new(code, shortened(message.clone())).with(raised))
 }

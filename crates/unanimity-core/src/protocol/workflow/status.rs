@@ -246,6 +246,7 @@ impl Workflow {
         };
         let error = completion.and_then(Completion::error_message);
         StepSummary {
+            failure: None,
             operation_id: self.assignment.request.operations[0].id.clone(),
             state,
             attempts: 1,

@@ -545,15 +545,26 @@ fn answer_of(word: &str, rest: &[&str]) -> StepAnswer {
     match word {
         "done" if rest.is_empty() => StepAnswer::Done { result: Value::Null },
         "done" => StepAnswer::Done { result: Value::Text(message.into()) },
-        "failed" => StepAnswer::Failed { message, retryable: true },
-        "rejected" => StepAnswer::Failed { message, retryable: false },
-        "unknown" => StepAnswer::Unknown { message },
-        "unreachable" => StepAnswer::Transient { message, cause: TransientCause::Unreachable },
-        "conflict" => StepAnswer::Transient { message, cause: TransientCause::Conflict },
-        "unusable" => StepAnswer::Unusable { message },
-        "paused" => StepAnswer::Transient { message, cause: TransientCause::Paused },
-        "unheard-of" => StepAnswer::Transient { message, cause: TransientCause::UnknownOperation },
-        "disconnected" => StepAnswer::Transient { message, cause: TransientCause::ConnectionLost },
+        "failed" => StepAnswer::Failed { message: message.into(), retryable: true },
+        "rejected" => StepAnswer::Failed { message: message.into(), retryable: false },
+        "unknown" => StepAnswer::Unknown { message: message.into() },
+        "unreachable" => {
+            StepAnswer::Transient { message: message.into(), cause: TransientCause::Unreachable }
+        }
+        "conflict" => {
+            StepAnswer::Transient { message: message.into(), cause: TransientCause::Conflict }
+        }
+        "unusable" => StepAnswer::Unusable { message: message.into() },
+        "paused" => {
+            StepAnswer::Transient { message: message.into(), cause: TransientCause::Paused }
+        }
+        "unheard-of" => StepAnswer::Transient {
+            message: message.into(),
+            cause: TransientCause::UnknownOperation,
+        },
+        "disconnected" => {
+            StepAnswer::Transient { message: message.into(), cause: TransientCause::ConnectionLost }
+        }
         _ => panic!("there is no answer {word}"),
     }
 }

@@ -161,7 +161,7 @@ impl TwoPhaseRunner {
             ["proposed", answer] => self.step(Input::Proposed { taken: *answer == "taken" }),
             ["rolled-back", reason] => {
                 let reason = (*reason).to_owned();
-                self.step(Input::ProposalRefused { vote: Vote::Abort { reason } });
+                self.step(Input::ProposalRefused { vote: Vote::Abort { reason: reason.into() } });
             }
             ["read", answer, rest @ ..] => {
                 self.step(Input::DecisionRead(decision_status(answer, rest)));
@@ -449,10 +449,10 @@ fn vote_of(words: &[&str]) -> Vote {
     match words {
         ["commit"] => Vote::Commit,
         ["read_only"] => Vote::ReadOnly,
-        ["abort", rest @ ..] => Vote::Abort { reason: words_of(rest) },
-        ["committed_before", rest @ ..] => Vote::CommittedBefore { reason: words_of(rest) },
-        ["unreachable", rest @ ..] => Vote::Unreachable { reason: words_of(rest) },
-        ["unknown", rest @ ..] => Vote::Unknown { reason: words_of(rest) },
+        ["abort", rest @ ..] => Vote::Abort { reason: words_of(rest).into() },
+        ["committed_before", rest @ ..] => Vote::CommittedBefore { reason: words_of(rest).into() },
+        ["unreachable", rest @ ..] => Vote::Unreachable { reason: words_of(rest).into() },
+        ["unknown", rest @ ..] => Vote::Unknown { reason: words_of(rest).into() },
         _ => panic!("there is no vote {words:?}"),
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::journal::StoredCoordination;
 use crate::model::decode::Decode;
+use crate::model::failure::{Failure, FailureKind};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::operation::Operation;
@@ -143,7 +144,7 @@ macro_rules! pointers {
     )*};
 }
 
-numbers! { u8 u16 u32 u64 i64 }
+numbers! { u8 u16 u32 u64 i32 i64 }
 pointers! { Arc Box }
 texts! { String Text => |text| Some(Self::from(text)) }
 
@@ -167,8 +168,9 @@ texts! { CoordinationId InstanceId StoreName => |text| Self::new(text).ok() }
 
 fields! {
     Timestamp { 0 }
-    Reason { code, message }
-    Outcome { kind, state, code, message, operations_completed, operations_failed }
+    Reason { code, message, failure }
+    Failure { kind, is_temporary, store, operation_id, sqlstate, server_code, reason }
+    Outcome { kind, state, code, message, operations_completed, operations_failed, failure }
     StoreSummary {
         store, vote, note, prepare_asked_at, voted_at, delivery_asked_at, acknowledged_at, attempts,
         contradiction
@@ -176,7 +178,7 @@ fields! {
     StepSummary {
         operation_id, state, attempts, compensation_attempts, result, note, started_at,
         completed_at, compensation_started_at, compensated_at, parked_at, redrives, tracebacks,
-        intervention
+        intervention, failure
     }
     StepTraceback { work, attempt, text }
     Operation { id, store, kind, body }
@@ -189,6 +191,16 @@ fields! {
         updated_at, completed_at, locks, run
     }
     RunSummary { batches, messages, is_sealed, wake_at, status }
+}
+
+impl Pack for FailureKind {
+    fn pack(&self, buffer: &mut PackBuffer) {
+        buffer.put(&[*self as u8]);
+    }
+
+    fn unpack(left: &mut &[u8]) -> Option<Self> {
+        Self::ALL.get(usize::from(u8::unpack(left)?)).copied()
+    }
 }
 
 impl Pack for RunStatus {
@@ -367,6 +379,7 @@ mod tests {
             parked_at: Some(Timestamp(3)),
             redrives: vec!["again".to_owned(), String::new()],
             intervention: Some(Intervention::Undone),
+            failure: Some(Box::new(Failure::of_server(Some("45000"), Some(1644), text))),
             tracebacks: vec![StepTraceback {
                 work: Work::Compensate,
                 attempt: 1,

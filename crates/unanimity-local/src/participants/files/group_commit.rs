@@ -47,6 +47,7 @@ use super::takeover;
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::step::StepAnswer;
@@ -371,9 +372,11 @@ impl GroupCommitter {
         log: &mut Log,
         call: &PrepareCall,
         staged: &Staged,
-    ) -> Result<Vote, String> {
+    ) -> Result<Vote, Explanation> {
         let operations = read_operations(call)?;
-        let explain = |error: io::Error| format!("{}: {error}", self.area.root.display());
+        let explain = |error: io::Error| {
+            Explanation::new(format!("{}: {error}", self.area.root.display()), FailureKind::Outage)
+        };
         let state = match self.state(log, call.id()) {
             Ok(state) => state,
             Err(error) => return Ok(Vote::Unknown { reason: explain(error) }),
@@ -385,8 +388,10 @@ impl GroupCommitter {
             }
             TransactionState::Committed => return Ok(call.committed_before()),
         }
-        let raised = self.fences.check(guard, &call.fences)?;
-        log.ledger().map_err(explain)?.check_free(&self.area.root, &operations, &call.fences)?;
+        let raised = self.fences.check(guard, &call.fences).map_err(Explanation::conflict)?;
+        let free =
+            log.ledger().map_err(explain)?.check_free(&self.area.root, &operations, &call.fences);
+        free.map_err(Explanation::conflict)?;
         // The checks already passed once, but without the lock.
         let plan = plan::plan(&self.area.root, &operations, Some(call))?;
         self.fences.remember(guard, raised).map_err(explain)?;
@@ -432,7 +437,7 @@ impl GroupCommitter {
         if let Err(error) = counted {
             let what = format!("{}: {error}", self.area.root.display());
             for reply in votes {
-                reply.send(Vote::Unknown { reason: what.clone() });
+                reply.send(Vote::Unknown { reason: what.clone().into() });
             }
             for (_, reply) in commits.into_iter().chain(aborts) {
                 reply.send(Acknowledgement::Unknown { message: what.clone() });
@@ -555,7 +560,7 @@ impl Request {
         let message = what.to_owned();
         match self {
             // The staged contents are removed on the next startup.
-            Self::Prepare { reply, .. } => reply.send(Vote::Unreachable { reason: message }),
+            Self::Prepare { reply, .. } => reply.send(Vote::Unreachable { reason: message.into() }),
             Self::Commit { reply, .. } | Self::Abort { reply, .. } => {
                 reply.send(Acknowledgement::Unknown { message });
             }

@@ -221,7 +221,7 @@ impl Participant for FileStore {
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let Some(committer) = self.committer() else {
-            return reply.send(Vote::Abort { reason: NOT_OPEN.to_owned() });
+            return reply.send(Vote::Abort { reason: NOT_OPEN.into() });
         };
         self.workers.run_until_dropped(queue_for(call.id().as_str()), move |turn| {
             prepare::stage(&committer, call, reply, turn);

@@ -10,6 +10,7 @@ use std::path::Path;
 use super::entry::Effect;
 use super::key::{self, KeyTarget};
 use crate::base::system::unless_missing;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 use crate::participants::PrepareCall;
@@ -32,11 +33,11 @@ pub(super) fn plan<'a>(
     root: &Path,
     operations: &[KeyOperation<'a>],
     call: Option<&PrepareCall>,
-) -> Result<Plan<'a>, String> {
+) -> Result<Plan<'a>, Explanation> {
     let mut plan = Plan { effects: Vec::new(), contents: Vec::new(), sources: Vec::new() };
     let mut indexes: HashMap<&str, usize> = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
-        let refuse = |what: String| operation.refuse(what);
+        let refuse = |what: String| operation.fail(FailureKind::Rejected, what);
         let found = key::find_exact(root, operation.key).map_err(refuse)?;
         let content = match operation.action {
             Action::Put(value) => bytes_of(value),
@@ -45,7 +46,7 @@ pub(super) fn plan<'a>(
                 let planned = indexes.get(operation.key).map(|index| plan.contents[*index]);
                 if let Some(failure) = failure(expected, planned, &found).map_err(refuse)? {
                     call.inspect(|call| call.report_failed_check(operation.id));
-                    return Err(operation.refuse(failure));
+                    return Err(operation.fail(FailureKind::Condition, failure));
                 }
                 continue;
             }

@@ -17,6 +17,7 @@ use super::plan;
 use crate::base::failpoint;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::outcome::Vote;
 use crate::participants::PrepareCall;
 use crate::participants::key_value::read_operations;
@@ -134,7 +135,10 @@ impl Staging {
         let reply = reply.into_inner().unwrap_or_else(PoisonError::into_inner);
         let staged = match result.into_inner().unwrap_or_else(PoisonError::into_inner) {
             Ok(staged) => staged,
-            Err(reason) => return reply.send(committer.refuse(&call, reason)),
+            Err(reason) => {
+                let reason = Explanation::new(reason, FailureKind::Outage);
+                return reply.send(committer.refuse(&call, reason));
+            }
         };
         let Some(last) = last.into_inner().unwrap_or_else(PoisonError::into_inner) else {
             return committer.submit(Request::Prepare { call, staged, reply });
@@ -144,9 +148,9 @@ impl Staging {
         synced.send(match last.sync() {
             Ok(()) => Vote::Commit,
             // The transaction may already be in the log, so it needs an abort.
-            Err(error) => {
-                Vote::Unknown { reason: format!("{}: {error}", committer.area.root.display()) }
-            }
+            Err(error) => Vote::Unknown {
+                reason: format!("{}: {error}", committer.area.root.display()).into(),
+            },
         });
     }
 }
@@ -183,13 +187,14 @@ impl JointVote {
 impl GroupCommitter {
     /// Returns the contents to stage and the number of effects, or `None` if there are no
     /// operations.
-    fn plan(&self, call: &PrepareCall) -> Result<Option<(Vec<Put>, usize)>, String> {
+    fn plan(&self, call: &PrepareCall) -> Result<Option<(Vec<Put>, usize)>, Explanation> {
         let operations = read_operations(call)?;
         if operations.is_empty() {
             return Ok(None);
         }
         for operation in &operations {
-            plan::check_operation(operation).map_err(|what| operation.refuse(what))?;
+            plan::check_operation(operation)
+                .map_err(|what| operation.fail(FailureKind::Rejected, what))?;
         }
         let plan = plan::plan(&self.area.root, &operations, Some(call))?;
         if !plan.effects.is_empty() {
@@ -206,7 +211,7 @@ impl GroupCommitter {
     }
 
     /// Returns the vote for a transaction that could not be staged. Its id may already be prepared.
-    fn refuse(&self, call: &PrepareCall, reason: String) -> Vote {
+    fn refuse(&self, call: &PrepareCall, reason: Explanation) -> Vote {
         match self.state(&lock(&self.log), call.id()) {
             Ok(TransactionState::Prepared(_) | TransactionState::Decided(_)) => {
                 call.already_prepared()
@@ -224,8 +229,8 @@ mod tests {
 
     #[test]
     fn a_vote_waits_for_the_log_and_the_content_and_needs_both() {
-        let unknown = || Vote::Unknown { reason: "no sync".to_owned() };
-        let refused = || Vote::Abort { reason: "held".to_owned() };
+        let unknown = || Vote::Unknown { reason: "no sync".into() };
+        let refused = || Vote::Abort { reason: "held".into() };
         for (of_log, of_content, expected) in [
             (Vote::Commit, Vote::Commit, Vote::Commit),
             (Vote::Commit, unknown(), unknown()),

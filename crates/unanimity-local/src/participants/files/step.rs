@@ -52,7 +52,9 @@ impl GroupCommitter {
             let free = ledger.and_then(|ledger| ledger.check_free(root, &[operation], &[]));
             free.map_err(|what| barrier::conflicted(barrier::prefix_compensation(call, what)))?;
             let existed = matches!(key::find(root, operation.key), Ok(KeyTarget::File(_)));
-            let mut plan = plan::plan(root, &[operation], None).map_err(failed)?;
+            let mut plan = plan::plan(root, &[operation], None).map_err(|what| {
+                barrier::failed(what.map(|it| barrier::prefix_compensation(call, it)))
+            })?;
             failpoint::hit("store_step", self.area.store_name());
             (effect, content) = (plan.effects.pop(), plan.contents.pop().flatten());
             result = barrier::key_result(existed);

@@ -12,6 +12,7 @@ use super::fence;
 use super::statement::{Statement, WorkError};
 use super::writer::{FORGET_MAX, Writer, is_busy, is_violation};
 use crate::base::failpoint;
+use crate::model::failure::Explanation;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::participants::last_resource::{
@@ -39,7 +40,7 @@ impl Writer {
         statements: &[Statement],
     ) -> Option<DecideAnswer> {
         let done = self.immediately(|writer| writer.commit_decision(call, statements))?;
-        Some(done.unwrap_or_else(|error| DecideAnswer::Refused { reason: self.describe(&error) }))
+        Some(done.unwrap_or_else(|error| DecideAnswer::Refused { reason: self.explain(&error) }))
     }
 
     /// An error means that nothing was committed.
@@ -57,7 +58,7 @@ impl Writer {
             }
             DecisionStatus::Decided { decision: Decision::Abort, .. } => {
                 let reason = "this coordination is already aborted by a row in unanimity_decisions";
-                return Ok(DecideAnswer::Refused { reason: reason.to_owned() });
+                return Ok(DecideAnswer::Refused { reason: Explanation::conflict(reason) });
             }
             _ => {}
         }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, params};
 
+use crate::model::failure::Explanation;
 use crate::model::lock::{Fence, LockMode, ResourceId};
 use crate::participants::ParticipantError;
 use crate::participants::sql::fencing::end_of;
@@ -48,7 +49,7 @@ pub(super) fn check_and_remember(
         remembered.insert(resource, memory);
     }
     let raised = fence::check(fences, |resource| remembered.get(resource))
-        .map_err(|refusal| WorkError::Refused(refusal.to_string()))?;
+        .map_err(|refusal| WorkError::Refused(Explanation::conflict(refusal.to_string())))?;
     let mut statement = connection.prepare_cached(
         "INSERT INTO unanimity_fencing_tokens (resource, mode, token) VALUES (?, ?, ?)
          ON CONFLICT (resource, mode) DO UPDATE SET token = excluded.token",

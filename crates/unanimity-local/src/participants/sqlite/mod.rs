@@ -58,6 +58,7 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::{self, FileId};
 use crate::db::sqlite as database;
+use crate::model::failure::FailureKind;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
@@ -180,7 +181,7 @@ impl SqliteStore {
         let Some(Request::Job(unsent)) = self.send(Request::Job(queued)) else { return };
         match unsent.job {
             Job::Execute { reply, .. } => reply.send(barrier::retryable_failure(NOT_OPEN)),
-            _ => unsent.refuse(NOT_OPEN),
+            _ => unsent.refuse(FailureKind::Outage, NOT_OPEN),
         }
     }
 

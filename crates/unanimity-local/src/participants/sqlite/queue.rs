@@ -12,6 +12,7 @@ use super::markers::{Deletion, Selection};
 use super::statement::Statement;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::step::StepAnswer;
@@ -100,11 +101,11 @@ impl QueuedJob {
     }
 
     /// Responds that the job was not carried out.
-    pub(super) fn refuse(self, why: &str) {
-        let why = why.to_owned();
+    pub(super) fn refuse(self, kind: FailureKind, why: &str) {
+        let (reason, why) = (Explanation::new(why, kind), why.to_owned());
         match self.job {
-            Job::Prepare { reply, .. } => reply.send(Vote::Abort { reason: why }),
-            Job::Decide { reply, .. } => reply.send(DecideAnswer::Refused { reason: why }),
+            Job::Prepare { reply, .. } => reply.send(Vote::Abort { reason }),
+            Job::Decide { reply, .. } => reply.send(DecideAnswer::Refused { reason }),
             Job::Forbid { reply, .. } => reply.send(DecisionStatus::Unknown),
             Job::Clear { reply, .. }
             | Job::RaiseFloor { reply, .. }
@@ -112,7 +113,7 @@ impl QueuedJob {
                 reply.send(Err(ParticipantError::new(why)));
             }
             Job::DeleteMarkers { reply, .. } => reply.send(Err(ParticipantError::new(why))),
-            Job::Execute { reply, .. } => reply.send(barrier::conflicted(why)),
+            Job::Execute { reply, .. } => reply.send(barrier::conflicted(reason)),
             Job::Deliver { reply, .. } => reply.send(Acknowledgement::Unknown { message: why }),
         }
     }

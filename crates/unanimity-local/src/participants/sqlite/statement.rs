@@ -16,6 +16,7 @@ use super::foreign_keys;
 use super::schema::TABLES;
 use crate::base::cancellation::{CANCELLED, Cancellation};
 use crate::db::sqlite::forget_last_rowid;
+use crate::model::failure::{Explanation, Failure, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::value::{Typed, Value};
@@ -219,16 +220,22 @@ pub(super) fn apply(
     connection: &Connection,
     statements: &[Statement],
     call: Option<&PrepareCall>,
-) -> Result<(), String> {
+) -> Result<(), Explanation> {
     forget_last_rowid(connection);
     for (index, statement) in statements.iter().enumerate() {
-        let refuse = |what: String| {
-            format!("operation '{}' (statement {index} of this store): {what}", statement.operation)
+        let refuse = |what: Explanation| {
+            let id = &statement.operation;
+            what.map(|it| format!("operation '{id}' (statement {index} of this store): {it}"))
+                .of_operation(id)
         };
         let receiver = call.filter(|call| call.wants_rows(&statement.text));
         let rows_max = if receiver.is_some() { usize::MAX } else { 0 };
-        let (rows, returned) = execute(connection, statement, rows_max, call.is_none())
-            .map_err(|error| refuse(error.to_string()))?;
+        let (rows, returned) = execute(connection, statement, rows_max, call.is_none()).map_err(
+            |error| match error {
+                WorkError::Sqlite(error) => refuse(explain(&error, error.to_string())),
+                WorkError::Refused(reason) => refuse(reason),
+            },
+        )?;
         if let Some(call) = receiver {
             call.deliver_result(
                 &statement.operation,
@@ -238,15 +245,33 @@ pub(super) fn apply(
         }
         if let Some(expected) = statement.expect_rows.filter(|expected| *expected != rows) {
             call.inspect(|call| call.report_failed_check(&statement.operation));
-            return Err(refuse(format!("affected {rows} rows, but expect_rows is {expected}")));
+            return Err(refuse(mismatch(rows, expected)));
         }
     }
     // Check now, because the COMMIT comes after the vote and must not fail.
     if foreign_keys::is_violated(connection) {
-        return Err("a deferred foreign key is violated at the end of the transaction".to_owned());
+        let text = "a deferred foreign key is violated at the end of the transaction";
+        let code = rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
+        return Err(Explanation::new(text, Failure::of_sqlite(code, "")));
     }
     drop_temporary(connection, statements)
-        .map_err(|error| format!("cannot drop the temporary tables: {error}"))
+        .map_err(|error| explain(&error, format!("cannot drop the temporary tables: {error}")))
+}
+
+/// Says that a statement has not affected the expected number of rows.
+pub(super) fn mismatch(rows: i64, expected: i64) -> Explanation {
+    let text = format!("affected {rows} rows, but expect_rows is {expected}");
+    Explanation::new(text, FailureKind::Condition)
+}
+
+/// Adds the cause of an error to a message that describes it.
+pub(super) fn explain(error: &rusqlite::Error, message: String) -> Explanation {
+    let (code, text) = match error {
+        rusqlite::Error::SqliteFailure(code, text) => (code, text.as_deref().unwrap_or_default()),
+        rusqlite::Error::SqlInputError { error, .. } => (error, ""),
+        _ => return message.into(),
+    };
+    Explanation::new(message, Failure::of_sqlite(code.extended_code, text))
 }
 
 /// Drops the temporary objects of these statements. Later transactions use the same connection.
@@ -275,7 +300,7 @@ pub(super) enum WorkError {
     Sqlite(#[from] rusqlite::Error),
     /// The work was rejected, and a retry would be too.
     #[error("{0}")]
-    Refused(String),
+    Refused(Explanation),
 }
 
 /// Runs a statement. Returns the number of rows changed (for a write) or read (for a read), and the
@@ -296,7 +321,7 @@ pub(super) fn execute(
     let reading = decimals::read(connection, &statement.text, &executions)?;
     for values in executions {
         let (cast, refusal) = with_casts(&statement.text, &reading, values);
-        refusal.filter(|_| !is_replay).map_or(Ok(()), |it| Err(WorkError::Refused(it)))?;
+        refusal.filter(|_| !is_replay).map_or(Ok(()), |it| Err(WorkError::Refused(it.into())))?;
         if cast != text {
             prepared = connection.prepare_cached(&cast)?;
             text = cast;
@@ -308,7 +333,7 @@ pub(super) fn execute(
             read += 1;
             if rows_max > 0 {
                 let columns = columns.get_or_insert_with(|| columns_of(row.as_ref()));
-                let values = values_of(row, columns).map_err(WorkError::Refused)?;
+                let values = values_of(row, columns).map_err(|it| WorkError::Refused(it.into()))?;
                 returned.push(named(columns, values));
                 if returned.len() == rows_max {
                     return Ok((touched + read, Some(returned)));

@@ -12,6 +12,7 @@ use super::statement::WorkError;
 use super::writer::{Writer, is_busy, is_violation};
 use crate::base::failpoint;
 use crate::db::sqlite::forget_last_rowid;
+use crate::model::failure::Explanation;
 use crate::model::operation::Operation;
 use crate::model::step::StepAnswer;
 use crate::model::value::Value;
@@ -35,15 +36,17 @@ impl Writer {
         let done = self.immediately(|writer| writer.step_in_transaction(call))?;
         Some(done.unwrap_or_else(|error| match error.sqlite_error_code() {
             // A full disk is a transient condition.
-            Some(ErrorCode::DiskFull) => barrier::away(self.describe(&error)),
-            _ => barrier::retryable_failure(self.describe(&error)),
+            Some(ErrorCode::DiskFull) => barrier::away(self.explain(&error)),
+            _ => barrier::retryable_failure(self.explain(&error)),
         }))
     }
 
     /// Runs the entire step, including the commit. An error means that the step had no effect.
     fn step_in_transaction(&mut self, call: &ExecuteCall) -> rusqlite::Result<StepAnswer> {
-        let failed =
-            |what: &str| barrier::failed(format!("{}: {what}", barrier::describe_work(call)));
+        let named = |what: Explanation, separator: &str| {
+            barrier::failed(what.map(|it| [barrier::describe_work(call), it].join(separator)))
+        };
+        let failed = |what| named(what, ": ");
         failpoint::hit("store_step", self.owner.store.as_str());
         self.connection.execute_batch("BEGIN IMMEDIATE")?;
         let state = self.barrier_state(call)?;
@@ -52,14 +55,14 @@ impl Writer {
             Ok(None) => Value::Null,
             Ok(Some(operation)) => match run(&self.connection, &operation) {
                 Ok(result) => result,
-                Err(WorkError::Refused(what)) => return Ok(barrier::invalid(call, &what)),
+                Err(WorkError::Refused(what)) => return Ok(named(what, " ")),
                 Err(WorkError::Sqlite(error)) if is_temporary(&error) => return Err(error),
-                Err(WorkError::Sqlite(error)) => return Ok(failed(&self.describe(&error))),
+                Err(WorkError::Sqlite(error)) => return Ok(failed(self.explain(&error))),
             },
         };
         // A trigger's RAISE(ROLLBACK) may have ended the transaction.
         if self.connection.is_autocommit() {
-            return Ok(failed("the statement ended the transaction"));
+            return Ok(failed("the statement ended the transaction".into()));
         }
         let rows = match state.new_rows(call, &result) {
             Ok(rows) => rows,
@@ -80,7 +83,7 @@ impl Writer {
                 Ok(StepAnswer::Done { result })
             }
             Err(error) if is_busy(&error) => Err(error),
-            Err(error) if is_violation(&error) => Ok(failed(&self.describe(&error))),
+            Err(error) if is_violation(&error) => Ok(failed(self.explain(&error))),
             // The commit may or may not have reached the disk. Reading the row resolves this.
             Err(error) => Ok(barrier::unknown(self.describe(&error))),
         }
@@ -145,23 +148,22 @@ fn is_temporary(error: &rusqlite::Error) -> bool {
 
 /// Runs a statement, and returns its result.
 fn run(connection: &Connection, operation: &Operation) -> Result<Value, WorkError> {
-    let statement = &statement::read_statement(operation).map_err(WorkError::Refused)?;
+    let statement =
+        &statement::read_statement(operation).map_err(|it| WorkError::Refused(it.into()))?;
     forget_last_rowid(connection);
     let has_rows = statement.executions().len() == 1 || has_returning(&statement.text);
     let rows_max = if has_rows { barrier::RESULT_ROWS_MAX + 1 } else { 0 };
-    let refused = |what| WorkError::Refused(format!("was rejected: {what}"));
+    let refused = |what: String| WorkError::Refused(format!("was rejected: {what}").into());
     let (affected, rows) = match statement::execute(connection, statement, rows_max, false) {
         Ok((affected, rows)) => (affected, rows.filter(|_| has_rows)),
-        Err(WorkError::Refused(what)) => return Err(refused(what)),
+        Err(WorkError::Refused(what)) => return Err(refused(what.text)),
         Err(error) => return Err(error),
     };
     if rows.as_ref().is_some_and(|rows| rows.len() > barrier::RESULT_ROWS_MAX) {
         return Err(refused(barrier::too_many_rows()));
     }
     if let Some(expected) = statement.expect_rows.filter(|expected| *expected != affected) {
-        return Err(WorkError::Refused(format!(
-            "affected {affected} rows, but expect_rows is {expected}"
-        )));
+        return Err(WorkError::Refused(statement::mismatch(affected, expected)));
     }
     statement::drop_temporary(connection, std::slice::from_ref(statement))?;
     Ok(barrier::sql_result(affected, rows))

@@ -30,6 +30,7 @@ use super::statement::{self as statement, Statement, WorkError};
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
 use crate::db::sqlite as database;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::time::Timestamp;
@@ -198,7 +199,7 @@ impl Writer {
         if let Some(call) = queued.job.work() {
             match statement::read_statements(call) {
                 Ok(statements) => queued.statements = statements,
-                Err(reason) => return queued.refuse(&reason),
+                Err(reason) => return queued.refuse(FailureKind::Rejected, &reason),
             }
         }
         if let Job::Forbid { id, .. } | Job::Deliver { id, decision: Decision::Abort, .. } =
@@ -246,7 +247,7 @@ impl Writer {
     fn drop_queued(&mut self, id: &CoordinationId, reason: &str) {
         let index = self.waiting.iter().position(|waiting| waiting.prepares(id));
         if let Some(waiting) = index.and_then(|index| self.waiting.remove(index)) {
-            waiting.refuse(reason);
+            waiting.refuse(FailureKind::Interrupted, reason);
         }
     }
 
@@ -328,7 +329,7 @@ impl Writer {
     /// Runs one job, or returns it if it must keep waiting.
     fn run_job(&mut self, waiting: QueuedJob) -> Option<QueuedJob> {
         if let Err(why) = self.check_file() {
-            waiting.refuse(&why);
+            waiting.refuse(FailureKind::Outage, &why);
             return None;
         }
         let QueuedJob { job, deadline, statements } = waiting;
@@ -381,13 +382,13 @@ impl Writer {
     fn prepare(&mut self, call: &PrepareCall, statements: &[Statement]) -> Option<Vote> {
         let id = call.id();
         match schema::any_staged(&self.connection) {
-            Err(error) => return Some(Vote::Abort { reason: self.describe(&error) }),
+            Err(error) => return Some(Vote::Abort { reason: self.explain(&error) }),
             Ok(Some(row)) if row.is(&self.owner, id) => return Some(call.already_prepared()),
             Ok(Some(_)) => return None,
             Ok(None) => {}
         }
         match self.is_applied(id) {
-            Err(error) => return Some(Vote::Abort { reason: self.describe(&error) }),
+            Err(error) => return Some(Vote::Abort { reason: self.explain(&error) }),
             Ok(true) => return Some(call.committed_before()),
             Ok(false) => {}
         }
@@ -410,9 +411,9 @@ impl Writer {
             WorkError::Sqlite(error)
                 if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull) =>
             {
-                return Some(Vote::Unreachable { reason: self.describe(&error) });
+                return Some(Vote::Unreachable { reason: self.explain(&error) });
             }
-            WorkError::Sqlite(error) => self.describe(&error),
+            WorkError::Sqlite(error) => self.explain(&error),
             WorkError::Refused(reason) => reason,
         };
         Some(Vote::Abort { reason })
@@ -421,7 +422,7 @@ impl Writer {
     /// Runs read-only statements in order to check `expect_rows`.
     fn read_only(&self, call: &PrepareCall, statements: &[Statement]) -> Vote {
         if let Err(error) = self.connection.execute_batch("BEGIN") {
-            return Vote::Abort { reason: self.describe(&error) };
+            return Vote::Abort { reason: self.explain(&error) };
         }
         let applied = self.apply(call.id(), statements, Some(call));
         self.roll_back();
@@ -441,7 +442,7 @@ impl Writer {
         let must_wait = begun.as_ref().is_err_and(is_busy);
         let applied = match begun {
             Ok(()) => self.apply(id, statements, Some(call)),
-            Err(error) => Err(self.describe(&error)),
+            Err(error) => Err(self.explain(&error)),
         };
         let Err(reason) = applied else {
             failpoint::hit("store_staged", store.as_str());
@@ -454,7 +455,7 @@ impl Writer {
             let error = self.describe(&error);
             let reason =
                 format!("{reason}; in addition, its staged row could not be removed: {error}");
-            return Some(Vote::Unknown { reason });
+            return Some(Vote::Unknown { reason: reason.into() });
         }
         if must_wait {
             self.blocked_by_other_program();
@@ -508,14 +509,14 @@ impl Writer {
         id: &CoordinationId,
         statements: &[Statement],
         call: Option<&PrepareCall>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Explanation> {
         self.interrupter.set(Some(id.clone()));
         let applied = statement::apply(&self.connection, statements, call);
         self.interrupter.set(None);
         match applied {
             // A trigger's RAISE(ROLLBACK) may have ended the transaction.
             Ok(()) if self.connection.is_autocommit() => {
-                Err("one of the statements ended the transaction".to_owned())
+                Err("one of the statements ended the transaction".into())
             }
             other => other,
         }
@@ -572,7 +573,7 @@ impl Writer {
             if waiting.deadline > now {
                 self.waiting.push_back(waiting);
             } else {
-                waiting.refuse(&why);
+                waiting.refuse(FailureKind::LockTimeout, &why);
             }
         }
         if self.waiting.is_empty() {
@@ -652,7 +653,7 @@ impl Writer {
     /// Stops the thread. A held transaction stays staged, and queued jobs are rejected.
     fn stop(mut self) {
         for waiting in mem::take(&mut self.waiting) {
-            waiting.refuse("the store was closed");
+            waiting.refuse(FailureKind::Interrupted, "the store was closed");
         }
         self.roll_back();
         self.held = None;
@@ -663,6 +664,11 @@ impl Writer {
 
     pub(super) fn describe(&self, error: &rusqlite::Error) -> String {
         format!("{}: {error}", self.path.display())
+    }
+
+    /// Like [`Self::describe`], with the cause.
+    pub(super) fn explain(&self, error: &rusqlite::Error) -> Explanation {
+        statement::explain(error, self.describe(error))
     }
 
     /// Reapplies the staged transaction, restoring the state after prepare. Requires the writer
@@ -677,7 +683,7 @@ impl Writer {
         self.connection.execute_batch("BEGIN IMMEDIATE").map_err(|e| passing(&e))?;
         if let Err(message) = self.apply(id, &staged.statements, None) {
             self.roll_back();
-            return Err(ReapplyError::Final(message));
+            return Err(ReapplyError::Final(message.text));
         }
         self.held = Some(HeldTransaction { id: id.clone(), is_recovered: true });
         Ok(())

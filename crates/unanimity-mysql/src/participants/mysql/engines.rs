@@ -12,7 +12,7 @@ use mysql_async::{Conn, Error};
 
 use crate::base::sync::lock;
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::statement::{Statement, refused};
+use crate::participants::sql::statement::Statement;
 
 use super::parameters::kinds::Tables;
 use super::session::Session;
@@ -113,7 +113,7 @@ impl TablesWithoutXa {
                     "uses the table '{name}', whose engine {engine} cannot prepare or roll \
                      back transactions; run ALTER TABLE `{name}` ENGINE = InnoDB"
                 );
-                return Err(AttemptError::Refused(refused(statement.operation, &reason)));
+                return Err(AttemptError::Refused(statement.failed(reason)));
             }
         }
         Ok(())

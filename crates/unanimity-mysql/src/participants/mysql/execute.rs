@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, DriverError, Error, Params, Row};
 
+use crate::model::failure::Explanation;
 use crate::model::value::Value;
 use crate::participants::Rows;
 use crate::participants::parameters::MANY_HINT;
@@ -56,6 +57,14 @@ impl StatementError {
         match self {
             Self::Refused(reason) => reason.clone(),
             Self::Failed(error) => format!("failed: {}", describe(error)),
+        }
+    }
+
+    /// Like [`Self::reason`], with the cause.
+    pub(crate) fn explain(&self) -> Explanation {
+        match self {
+            Self::Refused(_) => self.reason().into(),
+            Self::Failed(error) => super::text::explain(error, self.reason()),
         }
     }
 

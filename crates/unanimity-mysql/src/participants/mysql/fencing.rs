@@ -232,7 +232,10 @@ async fn run_with_deadlock_retry(conn: &mut Conn, text: &str) -> Result<Vec<Row>
                 // A transaction may still be open, unless a deadlock has already rolled it back.
                 let _ = text::run(conn, "ROLLBACK").await;
                 if text::code(&failure.error) != Some(DEADLOCK) || tries == ATTEMPTS_MAX {
-                    return Err(AttemptError::Refused(describe_failure(&failure)));
+                    return Err(AttemptError::Refused(text::explain(
+                        &failure.error,
+                        describe_failure(&failure),
+                    )));
                 }
                 tries += 1;
             }
@@ -245,7 +248,7 @@ fn check(answers: &[Row], fences: &[Fence]) -> Result<(), AttemptError> {
     // Token rows have four columns, and ticket rows have three.
     let rows = answers.iter().filter(|row| row.len() == 4);
     let rows = rows.map(|row| [0, 1, 2].map(|index| column(row, index).unwrap_or_default()));
-    fencing::check(fences, rows).map_err(AttemptError::Refused)
+    fencing::check(fences, rows).map_err(AttemptError::conflict)
 }
 
 fn ticket_of(row: &Row) -> Option<Ticket> {

@@ -38,6 +38,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::base::sync::lock;
+use crate::model::failure::Explanation;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
@@ -289,7 +290,7 @@ impl Dialect for MySql {
         let _ = timeout(DISCONNECT_TIMEOUT, kill(store, "CONNECTION", name)).await;
     }
 
-    async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+    async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, Explanation> {
         prepare::read(attempt, lease).await
     }
 
@@ -346,7 +347,7 @@ impl Dialect for MySql {
     ) -> Result<Option<String>, String> {
         let mut lease = writer(&store.pool).await?;
         let last = fencing::forget(&mut lease.session().conn, floor, after).await;
-        let last = last.map_err(AttemptError::reason)?;
+        let last = last.map_err(|error| error.reason().text)?;
         lease.mark_clean();
         Ok(last)
     }

@@ -11,8 +11,8 @@
 use std::sync::atomic::Ordering;
 
 use crate::base::failpoint;
+use crate::model::failure::Explanation;
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::statement::refused;
 
 use super::execute::{StatementError, execute_statement};
 use super::one_phase::CommitError;
@@ -78,7 +78,7 @@ async fn write(
             // Another prepare of the same id is running. Anything open here is rolled back when the
             // connection closes.
             Some(LOCK_TIMEOUT | XA_EXISTS) => AttemptError::Unknown(ALREADY_PREPARED.to_owned()),
-            Some(_) => AttemptError::Refused(format!("could not begin the transaction: {reason}")),
+            Some(_) => refusal("could not begin the transaction", &error),
         });
     }
     execute_all(attempt, session, &xid.key).await?;
@@ -87,12 +87,16 @@ async fn write(
         if error.is_fatal() {
             AttemptError::Unknown(format!("XA PREPARE was interrupted: {}", describe(&error)))
         } else if is_outage(&error) {
-            AttemptError::Outage(describe(&error))
+            AttemptError::Outage(text::explain(&error, describe(&error)))
         } else {
             // The server has rolled back, even if the error is a cancellation.
-            AttemptError::Refused(format!("XA PREPARE failed: {}", describe(&error)))
+            refusal("XA PREPARE failed", &error)
         }
     })
+}
+
+fn refusal(what: &str, error: &mysql_async::Error) -> AttemptError {
+    AttemptError::Refused(text::explain(error, format!("{what}: {}", describe(error))))
 }
 
 /// Redeems the tickets of `holder`, executes the statements, and passes their rows to the caller.
@@ -102,11 +106,11 @@ async fn execute_all(
     holder: &str,
 ) -> Result<(), AttemptError> {
     let redeemed = fencing::redeem_tickets(&mut session.conn, &attempt.call.fences, holder).await;
-    redeemed.map_err(AttemptError::Refused)?;
+    redeemed.map_err(AttemptError::conflict)?;
     for statement in attempt.statements {
         let rows_max = if attempt.call.wants_rows(statement.text) { usize::MAX } else { 0 };
         let executed = execute_statement(session, statement, rows_max).await.map_err(|error| {
-            let reason = refused(statement.operation, &error.reason());
+            let reason = statement.failed(error.explain());
             match error {
                 StatementError::Failed(error) if is_outage(&error) => AttemptError::Outage(reason),
                 _ => AttemptError::Refused(reason),
@@ -154,43 +158,42 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
             AttemptError::AlreadyFinished
         }
         CommitError::Failed(failure) if is_outage(&failure.error) => {
-            AttemptError::Outage(describe(&failure.error))
+            AttemptError::Outage(text::explain(&failure.error, describe(&failure.error)))
         }
-        CommitError::Failed(failure) => {
-            AttemptError::Refused(format!("the COMMIT failed: {}", describe(&failure.error)))
-        }
+        CommitError::Failed(failure) => refusal("the COMMIT failed", &failure.error),
     })
 }
 
 /// Runs the reads. If locks are held, checks afterwards that no later holder has acquired them.
 /// Returns false if a statement turns out to write.
-pub(crate) async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+pub(crate) async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, Explanation> {
     let fences = &attempt.call.fences;
     let left = attempt.left();
+    let unavailable = |it| AttemptError::Disconnected(String::from(it)).reason();
     let session = lease.session();
     let holder = text::literal(&session.name);
     fencing::issue_tickets(attempt, session, &holder).await.map_err(AttemptError::reason)?;
-    session.set(left, true).await?;
+    session.set(left, true).await.map_err(unavailable)?;
     let answer = read_each(attempt, session).await;
     if !fences.is_empty() {
-        session.set(left, false).await?;
+        session.set(left, false).await.map_err(unavailable)?;
         let redeemed = fencing::redeem_tickets(&mut session.conn, fences, &holder).await;
         if matches!(answer, Ok(true)) {
-            redeemed?;
+            redeemed.map_err(Explanation::conflict)?;
         }
     }
     lease.mark_clean();
     answer
 }
 
-async fn read_each(attempt: &Attempt<'_>, session: &mut Session) -> Result<bool, String> {
+async fn read_each(attempt: &Attempt<'_>, session: &mut Session) -> Result<bool, Explanation> {
     for statement in attempt.statements {
         match execute_statement(session, statement, 0).await {
             Ok(executed) => statement.mismatch(executed.touched).map_or(Ok(()), Err)?,
             Err(StatementError::Failed(error)) if code(&error) == Some(READ_ONLY_TRANSACTION) => {
                 return Ok(false);
             }
-            Err(error) => return Err(refused(statement.operation, &error.reason())),
+            Err(error) => return Err(statement.failed(error.explain())),
         }
     }
     Ok(true)

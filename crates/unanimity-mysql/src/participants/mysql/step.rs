@@ -108,7 +108,7 @@ impl StepDialect<Self> for MySql {
         let checked = engines.check(session, std::slice::from_ref(statement)).await;
         checked.map_err(|error| match error {
             AttemptError::Refused(reason) => {
-                refused(barrier::prefix_compensation(step.call, reason))
+                refused(reason.map(|it| barrier::prefix_compensation(step.call, it)))
             }
             error => {
                 let message = format!("{} failed: {}", step.name(), error.reason());
@@ -154,14 +154,14 @@ impl StepDialect<Self> for MySql {
 
 /// Returns the response for a step that failed before anything was committed.
 fn classify_error(step: &StepAttempt<'_>, error: &StatementError) -> StepAnswer {
-    let message = format!("{} {}", step.name(), error.reason());
+    let message = error.explain().map(|reason| format!("{} {reason}", step.name()));
     let StatementError::Failed(error) = error else { return barrier::failed(message) };
     match code(error) {
         Some(code) if WRITES_UNAVAILABLE.contains(&code) => barrier::away(message),
         None | Some(LOCK_TIMEOUT | DEADLOCK | INTERRUPTED | ROW_CHANGED) => {
             barrier::conflicted(message)
         }
-        Some(DUPLICATE) if step.is_commit_sent() => barrier::conflicted(message),
+        Some(DUPLICATE) if step.is_commit_sent() => barrier::conflicted(message.text),
         Some(_) => barrier::failed(message),
     }
 }

@@ -4,6 +4,7 @@
 //! and values encoded with [`literal`]. Invariant: if a statement in a batch fails, the server
 //! skips the rest.
 
+use crate::model::failure::{Explanation, Failure as Cause, FailureKind};
 use crate::model::ids::hex;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Row, Value};
@@ -146,6 +147,13 @@ pub(crate) fn describe(error: &Error) -> String {
         Error::Io(error) => error.to_string(),
         other => other.to_string(),
     }
+}
+
+/// Adds the cause of an error to a message that describes it.
+pub(crate) fn explain(error: &Error, message: String) -> Explanation {
+    let Error::Server(error) = error else { return Explanation::new(message, FailureKind::Outage) };
+    let cause = Cause::of_server(Some(&error.state), Some(error.code.into()), &error.message);
+    Explanation::new(message, cause)
 }
 
 /// Encodes a string as a hexadecimal literal, which means the same in every SQL mode.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::base::failpoint;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::outcome::{Decision, Vote};
 use crate::participants::PrepareCall;
 use crate::participants::last_resource::{DecideAnswer, DecideCall, RowCall};
@@ -39,7 +40,7 @@ const FULL_BACKOFF: Delays =
 #[derive(Debug)]
 pub enum AttemptError {
     /// Nothing was kept.
-    Refused(String),
+    Refused(Explanation),
     /// Nothing was kept, because an earlier attempt left a marker or a decision row.
     AlreadyFinished,
     /// The statements may have been prepared or committed.
@@ -47,13 +48,13 @@ pub enum AttemptError {
     /// Nothing was kept, because the connection failed. Another connection may work.
     Disconnected(String),
     /// Nothing was kept, because a statement met an outage. Only the caller may repeat it.
-    Outage(String),
+    Outage(Explanation),
     /// Nothing was kept. The retry must describe each statement only after the preceding ones have
     /// run.
-    Outdated(String),
+    Outdated(Explanation),
     /// Nothing was kept. A lock wait, shortened so as not to tie up a pooler's connection, timed
     /// out. The retry waits again.
-    Blocked(String),
+    Blocked(Explanation),
     /// Nothing was kept. The server currently has no free slot for a prepared transaction.
     Full(String),
 }
@@ -67,16 +68,22 @@ impl AttemptError {
         }
     }
 
-    pub fn reason(self) -> String {
+    /// A rejection because of concurrent work, such as a later holder of a lock.
+    pub fn conflict(reason: String) -> Self {
+        Self::Refused(Explanation::conflict(reason))
+    }
+
+    pub fn reason(self) -> Explanation {
         match self {
-            Self::AlreadyFinished => ALREADY_FINISHED.to_owned(),
+            Self::AlreadyFinished => Explanation::conflict(ALREADY_FINISHED),
+            Self::Unknown(reason) | Self::Disconnected(reason) => {
+                Explanation::new(reason, FailureKind::Outage)
+            }
+            Self::Full(reason) => Explanation::new(reason, FailureKind::Overloaded),
             Self::Refused(reason)
-            | Self::Unknown(reason)
-            | Self::Disconnected(reason)
             | Self::Outage(reason)
             | Self::Outdated(reason)
-            | Self::Blocked(reason)
-            | Self::Full(reason) => reason,
+            | Self::Blocked(reason) => reason,
         }
     }
 }
@@ -103,7 +110,7 @@ pub(super) async fn vote<D: Dialect>(
     let abort = |reason| Vote::Abort { reason };
     let scope = match store.attached() {
         Ok(scope) => scope,
-        Err(reason) => return Vote::Unreachable { reason },
+        Err(reason) => return Vote::Unreachable { reason: reason.into() },
     };
     let statements = match Statement::read_all::<D>(call) {
         Ok(statements) if statements.is_empty() => return Vote::ReadOnly,
@@ -111,7 +118,7 @@ pub(super) async fn vote<D: Dialect>(
         Err(reason) => return abort(reason),
     };
     let Some(guard) = store.prepares.start(call.id()) else {
-        let reason = "a prepare of this coordination is already running".to_owned();
+        let reason = "a prepare of this coordination is already running".into();
         return Vote::Unknown { reason };
     };
     let (scope, statements, guard) = (&*scope, &statements[..], &guard);
@@ -133,14 +140,14 @@ pub(super) async fn vote<D: Dialect>(
             failpoint::hit("store_staged", scope.store.as_str());
             Vote::Commit
         }
-        Err(AttemptError::Unknown(reason)) => Vote::Unknown { reason },
-        Err(AttemptError::Disconnected(reason) | AttemptError::Outage(reason)) => {
-            Vote::Unreachable { reason }
+        Err(AttemptError::Unknown(reason)) => Vote::Unknown { reason: reason.into() },
+        Err(error @ (AttemptError::Disconnected(_) | AttemptError::Outage(_))) => {
+            Vote::Unreachable { reason: error.reason() }
         }
         Err(AttemptError::AlreadyFinished) => {
             match timeout(call.timeout, D::has_committed(store, scope, call.id())).await {
                 Ok(Ok(true)) => call.committed_before(),
-                _ => abort(ALREADY_FINISHED.to_owned()),
+                _ => abort(AttemptError::AlreadyFinished.reason()),
             }
         }
         Err(error) => abort(error.reason()),
@@ -153,7 +160,7 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
     let work = &call.work;
     let scope = match store.attached() {
         Ok(scope) => scope,
-        Err(reason) => return DecideAnswer::Unreachable { reason },
+        Err(reason) => return DecideAnswer::Unreachable { reason: reason.into() },
     };
     let statements = match Statement::read_all::<D>(work) {
         Ok(statements) => statements,
@@ -181,8 +188,8 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
             DecideAnswer::Committed
         }
         Err(AttemptError::Unknown(message)) => DecideAnswer::Unknown { message },
-        Err(AttemptError::Disconnected(reason) | AttemptError::Outage(reason)) => {
-            DecideAnswer::Unreachable { reason }
+        Err(error @ (AttemptError::Disconnected(_) | AttemptError::Outage(_))) => {
+            DecideAnswer::Unreachable { reason: error.reason() }
         }
         Err(AttemptError::AlreadyFinished) => {
             let row = RowCall { id: work.id().clone(), timeout: work.timeout };
@@ -190,7 +197,7 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
                 DecisionStatus::Decided { decision: Decision::Commit, .. } => {
                     DecideAnswer::CommittedBefore
                 }
-                _ => refused(ALREADY_DECIDED.to_owned()),
+                _ => refused(Explanation::conflict(ALREADY_DECIDED)),
             }
         }
         Err(error) => refused(error.reason()),
@@ -276,7 +283,7 @@ impl<D: Dialect> Attempt<'_, D> {
         let abort = |reason| Some(Vote::Abort { reason });
         let mut lease = match self.lease().await {
             Ok(lease) => lease,
-            Err(reason) => return Some(Vote::Unreachable { reason }),
+            Err(reason) => return Some(Vote::Unreachable { reason: reason.into() }),
         };
         let key = Some(D::cancel_key(&mut lease));
         let work = D::read(self, &mut lease);
@@ -289,7 +296,8 @@ impl<D: Dialect> Attempt<'_, D> {
             Ok(Ok(true)) => Some(Vote::ReadOnly),
             Ok(Ok(false)) => None,
             // Reads leave nothing behind, even if they are interrupted.
-            Ok(Err(reason)) | Err(reason) => abort(reason),
+            Ok(Err(reason)) => abort(reason),
+            Err(reason) => abort(Explanation::new(reason, FailureKind::Timeout)),
         }
     }
 

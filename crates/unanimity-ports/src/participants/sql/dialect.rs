@@ -4,6 +4,7 @@
 //! differs. Invariant: an operation's statement is only sent inside a transaction that the dialect
 //! has opened, even if an earlier request failed.
 
+use crate::model::failure::Explanation;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision};
 use crate::model::sql::Syntax;
@@ -118,7 +119,7 @@ pub trait Dialect:
     fn read(
         attempt: &Attempt<'_, Self>,
         lease: &mut Lease<Self>,
-    ) -> impl Future<Output = Result<bool, String>> + Send;
+    ) -> impl Future<Output = Result<bool, Explanation>> + Send;
 
     /// Runs the statements and prepares the transaction.
     fn prepare(

@@ -3,6 +3,7 @@
 //! The dialect decides which statements to reject. The SQLite store also parses its operations
 //! here. Invariant: an error names the operation and says what to change.
 
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
@@ -28,8 +29,11 @@ pub struct Statement<'a> {
 
 impl<'a> Statement<'a> {
     /// Parses the statements of a store's operations.
-    pub(super) fn read_all<D: Dialect>(call: &'a PrepareCall) -> Result<Vec<Self>, String> {
-        let read = |operation| Ok(Self { call: Some(call), ..Self::read::<D>(operation)? });
+    pub(super) fn read_all<D: Dialect>(call: &'a PrepareCall) -> Result<Vec<Self>, Explanation> {
+        let read = |operation: &'a Operation| match Self::read::<D>(operation) {
+            Ok(statement) => Ok(Self { call: Some(call), ..statement }),
+            Err(text) => Err(Explanation::from(text).of_operation(&operation.id)),
+        };
         call.operations().map(read).collect()
     }
 
@@ -112,11 +116,16 @@ impl<'a> Statement<'a> {
     }
 
     /// Returns an error message if `rows` differs from the expected number of affected rows.
-    pub fn mismatch(&self, rows: u64) -> Option<String> {
+    pub fn mismatch(&self, rows: u64) -> Option<Explanation> {
         let expected = self.expect_rows.filter(|expected| *expected != rows)?;
         self.call.inspect(|call| call.report_failed_check(self.operation));
         let reason = format!("affected {rows} rows, but expect_rows is {expected}");
-        Some(refused(self.operation, &reason))
+        Some(self.failed(Explanation::new(reason, FailureKind::Condition)))
+    }
+
+    /// Names the operation in the reason for its failure.
+    pub fn failed(&self, reason: impl Into<Explanation>) -> Explanation {
+        reason.into().map(|text| refused(self.operation, &text)).of_operation(self.operation)
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::base::failpoint;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::step::StepAnswer;
 use crate::model::value::Value;
 use crate::participants::ExecuteCall;
@@ -34,7 +35,7 @@ pub enum StepError {
 }
 
 /// A permanent failure: the step had no effect, and a retry would fail too.
-pub fn refused(message: String) -> StepError {
+pub fn refused(message: impl Into<Explanation>) -> StepError {
     StepError::Final(barrier::failed(message))
 }
 
@@ -81,7 +82,9 @@ pub(super) async fn run<D: Dialect>(store: &Store<D>, call: &ExecuteCall) -> Ste
                 return barrier::unknown(format!("no response to COMMIT: {reason}"));
             }
             // Dropping the lease closes the connection, which rolls back.
-            Err(reason) => return barrier::retryable_failure(reason),
+            Err(reason) => {
+                return barrier::retryable_failure(Explanation::new(reason, FailureKind::Timeout));
+            }
         }
     }
 }
@@ -123,7 +126,7 @@ impl<D: Dialect> StepAttempt<'_, D> {
                 return Err(refused(format!("{} was rejected: {reason}", self.name())));
             }
             if let Some(reason) = statement.mismatch(affected) {
-                return Err(refuse(reason));
+                return Err(refused(reason.map(|it| barrier::prefix_compensation(self.call, it))));
             }
             result = barrier::sql_result(i64::try_from(affected).unwrap_or(i64::MAX), rows);
         }

@@ -19,7 +19,9 @@ use crate::participants::sql::AttemptError;
 use super::decision_row::DURABLY;
 use super::prepared::{BEFORE_COMMIT, COMMIT};
 use super::step::not_kept;
-use super::transaction::{Closing, Transaction, failed, is_lost, is_stale_plan, roll_back};
+use super::transaction::{
+    Closing, Transaction, explain, failed, is_lost, is_stale_plan, roll_back,
+};
 use super::{Attempt, Lease};
 
 /// Runs the statements and commits them together with `row`, the statement that writes the
@@ -44,7 +46,9 @@ pub(super) async fn run(
         let refusal = match answer {
             Ok(rows) => statement.mismatch(rows).map(AttemptError::Refused),
             // The connection was lost, possibly along with the response to a pipelined COMMIT.
-            Err(error) if is_lost(&error) => Some(AttemptError::Unknown(failed(statement, &error))),
+            Err(error) if is_lost(&error) => {
+                Some(AttemptError::Unknown(failed(statement, &error).text))
+            }
             Err(error) => Some(transaction.statement_failed(lease, statement, &error)),
         };
         if let Some(refusal) = refusal {
@@ -82,13 +86,13 @@ fn classify_closing_error(error: &Error) -> AttemptError {
         return AttemptError::Unknown(reason);
     }
     if is_stale_plan(error) {
-        return AttemptError::Outdated(reason);
+        return AttemptError::Outdated(reason.into());
     }
     let is_row = error.as_db_error().is_some_and(|db| db.table() == Some("unanimity_decisions"));
     if is_row && error.code() == Some(&SqlState::UNIQUE_VIOLATION) {
         return AttemptError::AlreadyFinished;
     }
-    not_kept(error, reason)
+    not_kept(error, explain(error, reason))
 }
 
 /// Rolls back. If the connection closes instead, the server rolls back automatically, because the

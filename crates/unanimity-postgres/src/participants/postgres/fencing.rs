@@ -21,6 +21,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row, SimpleQueryMessage};
 
 use crate::db::postgres::{describe, one_sync, rows_of};
+use crate::model::failure::Explanation;
 use crate::model::lock::{Fence, LockMode};
 use crate::participants::sql::AttemptError;
 use crate::participants::sql::fencing::{self, conflicting_keys, end_of, limit_of};
@@ -200,7 +201,9 @@ pub(super) fn check_rows(rows: &[Row], fences: &[Fence]) -> Result<(), String> {
 /// Asks for another attempt if some of the rows to lock have just been deleted.
 pub(super) fn check_count(count: usize, fences: &[Fence]) -> Result<(), AttemptError> {
     if count < conflicting_keys(fences).len() {
-        return Err(AttemptError::Blocked("old fencing tokens were being removed".to_owned()));
+        return Err(AttemptError::Blocked(Explanation::conflict(
+            "old fencing tokens were being removed",
+        )));
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 
 use crate::db::postgres::describe;
+use crate::model::failure::Explanation;
 use crate::model::value::Value;
 use crate::participants::Rows;
 use crate::participants::parameters::check_count;
@@ -23,7 +24,7 @@ use super::executions::{bind, with_types};
 use super::fencing::{self, Flush};
 use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK, ROLLBACK_AND_UNLOCK};
 use super::session::{Request, Session, pipeline, rounded};
-use super::transaction::{Closing, Transaction, failed, roll_back};
+use super::transaction::{Closing, Transaction, explain, failed, roll_back};
 use super::values::{Read, base, is_readable};
 use super::{Attempt, Lease};
 
@@ -219,7 +220,7 @@ pub(super) fn unreadable(name: &str, ty: &Type, reason: &str) -> String {
 
 /// Runs statements that appear to be reads, and keeps nothing. If locks are held, checks afterwards
 /// that no later holder has acquired them. Returns false if a statement turns out to write.
-pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, Explanation> {
     let fences = &attempt.call.fences;
     if fences.is_empty() {
         return run(attempt, lease).await;
@@ -227,17 +228,18 @@ pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bo
     let own_path = lease.session().client.own_path.clone();
     let raise = fencing::raise(fences, Flush::Now, rounded(attempt.left()), &own_path);
     let raised = lease.session().client.batch_execute(&raise).await;
-    raised.map_err(|error| fencing::describe_failure(&error))?;
+    let unchecked = |error| explain(&error, fencing::describe_failure(&error));
+    raised.map_err(unchecked)?;
     if !run(attempt, lease).await? {
         return Ok(false);
     }
     let read = format!("{own_path};{}", fencing::read(fences, false));
     let rows = lease.session().client.simple_query(&read).await;
-    fencing::check(&rows.map_err(|error| fencing::describe_failure(&error))?, fences)?;
+    fencing::check(&rows.map_err(unchecked)?, fences).map_err(Explanation::conflict)?;
     Ok(true)
 }
 
-async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, Explanation> {
     let begin = BEGIN_READ_ONLY;
     let transaction = Transaction { begin, fences: &[], ..Transaction::of(attempt) };
     let answers = match transaction.run(lease, None, Some(&Closing::new([ROLLBACK.into()]))).await {

@@ -43,6 +43,7 @@ use tokio::time::timeout;
 use crate::base::sync::lock;
 use crate::db::postgres::migration::Change;
 use crate::db::postgres::{Canceller, Server, confirm_visible_sql, describe};
+use crate::model::failure::Explanation;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
@@ -310,7 +311,7 @@ impl Dialect for Postgres {
         let _ = timeout(CANCEL_TIMEOUT, canceller.cancel()).await;
     }
 
-    async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
+    async fn read(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, Explanation> {
         fetch::check(attempt, lease).await
     }
 

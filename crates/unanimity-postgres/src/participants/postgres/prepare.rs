@@ -13,6 +13,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
 use crate::db::postgres::describe;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::participants::sql::AttemptError;
 
 use super::delivery::is_unencodable;
@@ -21,7 +22,7 @@ use super::marker;
 use super::prepared::UNLOCK;
 use super::statement::literal;
 use super::step::not_kept;
-use super::transaction::{Closing, Transaction, failed, is_fatal, is_stale_plan};
+use super::transaction::{Closing, Transaction, explain, failed, is_fatal, is_stale_plan};
 use super::{Attempt, Lease};
 
 /// The hint for a transaction that PostgreSQL can commit but not prepare.
@@ -55,7 +56,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
         match answer {
             Ok(rows) => counts.push((statement, rows)),
             Err(error) if error.as_db_error().is_none() => {
-                return Err(AttemptError::Unknown(failed(statement, &error)));
+                return Err(AttemptError::Unknown(failed(statement, &error).text));
             }
             Err(error) => {
                 let refusal = transaction.statement_failed(lease, statement, &error);
@@ -111,12 +112,13 @@ fn may_not_wait(attempt: &Attempt<'_>) -> bool {
 
 /// The error for a prepare that did not get a slot.
 pub(super) fn no_free_slot(attempt: &Attempt<'_>) -> AttemptError {
-    AttemptError::Refused(format!(
+    let message = format!(
         "{} has {} slots for prepared transactions, and none became free in time; increase \
          max_prepared_transactions or the timeout",
         attempt.store.server(),
         attempt.store.dialect.places.capacity()
-    ))
+    );
+    AttemptError::Refused(Explanation::new(message, FailureKind::Overloaded))
 }
 
 /// Rolls back, and only returns the rejection if it is certain that nothing is left. The
@@ -173,16 +175,16 @@ fn classify_closing_error(error: &Error) -> AttemptError {
     match error.code() {
         None => AttemptError::Unknown(reason),
         Some(_) if is_fatal(error) => AttemptError::Unknown(reason),
-        Some(_) if is_stale_plan(error) => AttemptError::Outdated(reason),
+        Some(_) if is_stale_plan(error) => AttemptError::Outdated(reason.into()),
         Some(code) if *code == SqlState::UNIQUE_VIOLATION && is_marker => {
             AttemptError::AlreadyFinished
         }
         Some(code) if *code == SqlState::FEATURE_NOT_SUPPORTED => {
-            AttemptError::Refused(format!("{reason}; {NOT_PREPARABLE}"))
+            AttemptError::Refused(explain(error, format!("{reason}; {NOT_PREPARABLE}")))
         }
         Some(code) if *code == SqlState::OUT_OF_MEMORY && is_full => {
             AttemptError::Full(format!("{reason}; increase max_prepared_transactions"))
         }
-        Some(_) => not_kept(error, reason),
+        Some(_) => not_kept(error, explain(error, reason)),
     }
 }

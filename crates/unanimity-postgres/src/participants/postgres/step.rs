@@ -10,6 +10,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
 use crate::db::postgres::{confirm_visible_sql, describe, rows_of};
+use crate::model::failure::Explanation;
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
@@ -26,7 +27,7 @@ use super::executions::{Executions, value_rows};
 use super::prepared::{BEFORE_COMMIT, FORGET_IDS};
 use super::returning::{self, ReadError};
 use super::statement::literal;
-use super::transaction::{SHOW, SessionSnapshot, is_lost, roll_back};
+use super::transaction::{SHOW, SessionSnapshot, explain, is_lost, roll_back};
 use super::{Lease, Postgres, StepAttempt};
 
 /// The table that holds the barrier rows.
@@ -179,7 +180,7 @@ fn classify(step: &StepAttempt<'_>, error: &Error) -> StepError {
     let is_ours = error.as_db_error().is_some_and(|db| db.table() == Some(TABLE));
     let is_ours = is_ours && *code == SqlState::UNIQUE_VIOLATION;
     StepError::Final(match transient_cause(code) {
-        _ if is_ours => barrier::conflicted(message),
+        _ if is_ours => barrier::conflicted(message.text),
         Some(TransientCause::Unreachable) => barrier::away(message),
         Some(_) => barrier::conflicted(message),
         // The statement may be just as slow next time, so this counts as an attempt.
@@ -188,8 +189,8 @@ fn classify(step: &StepAttempt<'_>, error: &Error) -> StepError {
     })
 }
 
-fn describe_failure(step: &StepAttempt<'_>, error: &Error) -> String {
-    format!("{} failed: {}", step.name(), describe(error))
+fn describe_failure(step: &StepAttempt<'_>, error: &Error) -> Explanation {
+    explain(error, format!("{} failed: {}", step.name(), describe(error)))
 }
 
 /// The name of the operation's lock. Operations whose names hash to the same value wait for each
@@ -214,7 +215,7 @@ fn transient_cause(code: &SqlState) -> Option<TransientCause> {
 }
 
 /// Classifies an error after which nothing was kept, like that of a step.
-pub(super) fn not_kept(error: &Error, reason: String) -> AttemptError {
+pub(super) fn not_kept(error: &Error, reason: Explanation) -> AttemptError {
     match error.code().and_then(transient_cause) {
         Some(TransientCause::Unreachable) => AttemptError::Outage(reason),
         _ => AttemptError::Refused(reason),

@@ -30,10 +30,11 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
 use crate::db::postgres::{describe, one_sync, rows_of};
+use crate::model::failure::{Explanation, Failure, FailureKind};
 use crate::model::lock::Fence;
 use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::statement::{Statement, refused};
+use crate::participants::sql::statement::Statement;
 
 use super::declarations::{self, Declarations, infer_or_declare, is_inference_error};
 use super::descriptions::{Description, all_or_root_error};
@@ -156,7 +157,11 @@ impl<'a> Transaction<'a> {
     /// Fails if the deadline has passed.
     pub(super) fn check_time(&self) -> Result<(), AttemptError> {
         let reason = "the timeout expired before all statements had run";
-        if self.left().is_zero() { Err(AttemptError::Refused(reason.to_owned())) } else { Ok(()) }
+        if self.left().is_zero() {
+            Err(AttemptError::Refused(Explanation::new(reason, FailureKind::Timeout)))
+        } else {
+            Ok(())
+        }
     }
 
     /// Runs the statements, followed by the closing batch if one is given. The transaction stays
@@ -236,7 +241,7 @@ impl<'a> Transaction<'a> {
             Err(error) => Err(fencing::describe_failure(&error)),
         };
         let checked = checked
-            .map_err(AttemptError::Refused)
+            .map_err(AttemptError::conflict)
             .and_then(|count| fencing::check_count(count, self.fences))
             .and_then(|()| self.check_time());
         if checked.is_err() {
@@ -409,8 +414,7 @@ impl<'a> Transaction<'a> {
                     "has parameters whose types the server did not describe".to_owned()
                 }),
             };
-            let reject =
-                |reason: String| AttemptError::Refused(refused(statement.operation, &reason));
+            let reject = |reason: String| AttemptError::Refused(statement.failed(reason));
             bound.push(executions.map_err(reject)?);
         }
         Ok(bound)
@@ -492,13 +496,16 @@ impl<'a> Transaction<'a> {
                 Ok(answer) => answers.push(answer),
                 // One of the fencing token statements failed. The transaction may be open.
                 Err(error) if is_fenced && index != 1 && !is_lost(&error) => {
-                    return Err(not_kept(&error, fencing::describe_failure(&error)));
+                    return Err(not_kept(
+                        &error,
+                        explain(&error, fencing::describe_failure(&error)),
+                    ));
                 }
                 Err(error) => return Err(begin_failed(&error)),
             }
         }
         if let (Some(_), Some(tokens)) = (&read, answers.last()) {
-            fencing::check(tokens, self.fences).map_err(AttemptError::Refused)?;
+            fencing::check(tokens, self.fences).map_err(AttemptError::conflict)?;
             fencing::check_count(rows_of(tokens).count(), self.fences)?;
         }
         Ok((SessionSnapshot::read(lease.session(), left, answers.iter().flatten()), described))
@@ -518,7 +525,7 @@ impl<'a> Transaction<'a> {
             }
             Err(ReadError::Failed(error)) => Ok(Err(error)),
             Err(ReadError::Unreadable(reason)) => {
-                Err(AttemptError::Refused(refused(statement.operation, &reason)))
+                Err(AttemptError::Refused(statement.failed(reason)))
             }
         }
     }
@@ -644,6 +651,12 @@ pub(super) fn is_fatal(error: &Error) -> bool {
 }
 
 /// The error message for a failed statement.
-pub(super) fn failed(statement: &Statement<'_>, error: &Error) -> String {
-    refused(statement.operation, &format!("failed: {}", describe(error)))
+pub(super) fn failed(statement: &Statement<'_>, error: &Error) -> Explanation {
+    statement.failed(explain(error, format!("failed: {}", describe(error))))
+}
+
+/// Adds the cause of an error to a message that describes it.
+pub(super) fn explain(error: &Error, message: String) -> Explanation {
+    let of_server = |db: &DbError| Failure::of_server(Some(db.code().code()), None, db.message());
+    Explanation::new(message, error.as_db_error().map_or(FailureKind::Outage.into(), of_server))
 }

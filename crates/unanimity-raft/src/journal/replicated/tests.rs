@@ -117,6 +117,7 @@ fn decide(decision: Decision) -> Record {
 
 fn end() -> Record {
     let outcome = Outcome {
+        failure: None,
         kind: OutcomeKind::Committed,
         state: TransactionState::Committed,
         code: None,

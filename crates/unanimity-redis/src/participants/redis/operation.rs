@@ -6,6 +6,7 @@
 //! Invariant: a value that cannot be stored that way, or one of the store's internal keys, is
 //! rejected with an error that says what to use instead.
 
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 use crate::participants::key_value::{
@@ -54,11 +55,14 @@ impl<'a> ScriptOperation<'a> {
     }
 
     /// The error for a key that a prepared transaction holds.
-    pub(super) fn held_by(&self, holder: &str) -> String {
-        self.operation.refuse(format_args!(
-            "the prepared transaction '{holder}' holds it; try again after that transaction \
+    pub(super) fn held_by(&self, holder: &str) -> Explanation {
+        self.operation.fail(
+            FailureKind::Conflict,
+            format_args!(
+                "the prepared transaction '{holder}' holds it; try again after that transaction \
              finishes"
-        ))
+            ),
+        )
     }
 
     /// The id of the operation.
@@ -67,16 +71,16 @@ impl<'a> ScriptOperation<'a> {
     }
 
     /// The error for a failed check. `found` is the Redis type of the key's value.
-    pub(super) fn check_failed(&self, found: &str) -> String {
+    pub(super) fn check_failed(&self, found: &str) -> Explanation {
         match self.operation.action {
             Action::Check(Expected::Value(_)) if !matches!(found, "none" | "string") => {
                 let what = format!("the check failed: the value is a Redis {found}, not a string");
-                self.operation.refuse(what)
+                self.operation.fail(FailureKind::Condition, what)
             }
-            Action::Check(expected) => {
-                self.operation.refuse(describe_failed_check(expected, found != "none"))
-            }
-            Action::Put(_) | Action::Delete => self.operation.refuse("it was rejected"),
+            Action::Check(expected) => self
+                .operation
+                .fail(FailureKind::Condition, describe_failed_check(expected, found != "none")),
+            Action::Put(_) | Action::Delete => self.operation.refuse("it was rejected").into(),
         }
     }
 

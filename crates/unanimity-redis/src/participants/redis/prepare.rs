@@ -5,6 +5,7 @@
 //! once the prepared transaction is as durable as the server's settings allow.
 
 use crate::base::failpoint;
+use crate::model::failure::{Explanation, FailureKind};
 use crate::model::lock::{Fence, LockMode};
 use crate::model::outcome::Vote;
 use crate::participants::PrepareCall;
@@ -19,7 +20,7 @@ use super::{Inner, deadline};
 /// Handles a prepare, and returns the vote.
 pub(super) async fn vote(inner: &Inner, call: &PrepareCall) -> Vote {
     let Some(scope) = inner.scope() else {
-        return Vote::Unreachable { reason: inner.unattached() };
+        return Vote::Unreachable { reason: inner.unattached().into() };
     };
     let operations: Result<Vec<ScriptOperation<'_>>, String> = call
         .operations()
@@ -34,11 +35,12 @@ pub(super) async fn vote(inner: &Inner, call: &PrepareCall) -> Vote {
     let by = deadline(call.timeout);
     let vote = match inner.connection.run(&script_call(&scope, call, &operations), by).await {
         Ok(words) => read(&words, call, &operations),
-        Err(CallError::Refused(reason)) => abort(reason),
-        Err(CallError::Unreachable(reason)) => Vote::Unreachable { reason },
-        Err(CallError::Failed(reason) | CallError::Denied(reason) | CallError::Lost(reason)) => {
-            Vote::Unknown { reason }
+        Err(CallError::Refused(reason)) => abort(Explanation::new(reason, FailureKind::Outage)),
+        Err(CallError::Unreachable(reason)) => Vote::Unreachable { reason: reason.into() },
+        Err(CallError::Failed(reason) | CallError::Denied(reason)) => {
+            Vote::Unknown { reason: Explanation::new(reason, FailureKind::Rejected) }
         }
+        Err(CallError::Lost(reason)) => Vote::Unknown { reason: reason.into() },
     };
     let has_written = match vote {
         Vote::Commit => true,
@@ -46,7 +48,7 @@ pub(super) async fn vote(inner: &Inner, call: &PrepareCall) -> Vote {
         _ => false,
     };
     if has_written && let Err(reason) = inner.connection.wait_until_durable(by).await {
-        return Vote::Unknown { reason };
+        return Vote::Unknown { reason: reason.into() };
     }
     if vote == Vote::Commit {
         failpoint::hit("store_staged", scope.store.as_str());
@@ -54,8 +56,8 @@ pub(super) async fn vote(inner: &Inner, call: &PrepareCall) -> Vote {
     vote
 }
 
-fn abort(reason: String) -> Vote {
-    Vote::Abort { reason }
+fn abort(reason: impl Into<Explanation>) -> Vote {
+    Vote::Abort { reason: reason.into() }
 }
 
 /// Builds the script's arguments.
@@ -91,13 +93,16 @@ fn read(words: &ScriptResponse, call: &PrepareCall, operations: &[ScriptOperatio
             call.report_failed_check(operation.id());
             abort(operation.check_failed(&words.text(2)))
         }
-        ("forbidden", Some(operation)) => abort(operation.forbidden()),
+        ("forbidden", Some(operation)) => {
+            abort(Explanation::from(operation.forbidden()).of_operation(operation.id()))
+        }
         ("outdated", _) => outdated_token(words, &call.fences),
-        ("conflict", _) => abort(describe_conflict(words)),
+        ("conflict", _) => abort(Explanation::conflict(describe_conflict(words))),
         ("prepared", _) => call.already_prepared(),
         ("committed", _) => call.committed_before(),
         ("aborted", _) => {
-            abort(format!("the transaction '{}' was already aborted in this store", call.id()))
+            let text = format!("the transaction '{}' was already aborted in this store", call.id());
+            abort(Explanation::conflict(text))
         }
         _ => unexpected_response(words),
     }
@@ -105,7 +110,7 @@ fn read(words: &ScriptResponse, call: &PrepareCall, operations: &[ScriptOperatio
 
 fn unexpected_response(words: &ScriptResponse) -> Vote {
     let reason = format!("unexpected response '{}' from the server", words.text(0));
-    Vote::Unknown { reason }
+    Vote::Unknown { reason: reason.into() }
 }
 
 /// Rejects a stale token, with the same message as the other stores.
@@ -116,7 +121,8 @@ fn outdated_token(words: &ScriptResponse, fences: &[Fence]) -> Vote {
         return unexpected_response(words);
     };
     let (resource, mode, token) = (fence.resource.clone(), fence.mode, fence.token);
-    abort(Refusal { resource, mode, token, standing_mode: newer_mode, standing: newer }.to_string())
+    let refusal = Refusal { resource, mode, token, standing_mode: newer_mode, standing: newer };
+    abort(Explanation::conflict(refusal.to_string()))
 }
 
 /// Describes the prepared transaction that holds a conflicting lock.

@@ -87,8 +87,8 @@ async fn run(
             ("done", None) => barrier::done(&Value::Null),
             ("done", Some(_)) => barrier::done(&barrier::key_result(words.flag(1))),
             ("forbidden", Some(it)) => denied(inner, call, say(it.forbidden())),
-            ("held", Some(it)) => barrier::conflicted(say(it.held_by(&words.text(1)))),
-            ("check", Some(it)) => barrier::failed(say(it.check_failed(&words.text(1)))),
+            ("held", Some(it)) => barrier::conflicted(it.held_by(&words.text(1)).map(say)),
+            ("check", Some(it)) => barrier::failed(it.check_failed(&words.text(1)).map(say)),
             (word, _) => barrier::unknown(format!("unexpected response '{word}' from the server")),
         });
     }

@@ -57,15 +57,15 @@ pub(super) fn done() -> StepAnswer {
 }
 
 pub(super) fn failed(retryable: bool) -> StepAnswer {
-    StepAnswer::Failed { message: "it cannot".to_owned(), retryable }
+    StepAnswer::Failed { message: "it cannot".into(), retryable }
 }
 
 pub(super) fn unknown() -> StepAnswer {
-    StepAnswer::Unknown { message: "it raised".to_owned() }
+    StepAnswer::Unknown { message: "it raised".into() }
 }
 
 pub(super) fn transient(cause: TransientCause) -> StepAnswer {
-    StepAnswer::Transient { message: "not now".to_owned(), cause }
+    StepAnswer::Transient { message: "not now".into(), cause }
 }
 
 pub(super) fn steps_of(request: &CoordinationRequest) -> Vec<Step> {

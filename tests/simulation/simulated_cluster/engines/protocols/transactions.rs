@@ -75,22 +75,22 @@ impl Store {
             return call.already_prepared();
         }
         if self.remembers_aborts && self.aborted.contains(id) || std::mem::take(&mut self.refuses) {
-            return Vote::Abort { reason };
+            return Vote::Abort { reason: reason.into() };
         }
         if self.is_busy() {
-            return Vote::Abort { reason: BUSY.to_owned() };
+            return Vote::Abort { reason: BUSY.into() };
         }
         self.read_only.remove(id);
         match drawn {
-            0..4 => Vote::Abort { reason },
-            4..6 => Vote::Unknown { reason },
+            0..4 => Vote::Abort { reason: reason.into() },
+            4..6 => Vote::Unknown { reason: reason.into() },
             _ if drawn < 14 || call.operations().all(is_read) => {
                 self.read_only.insert(id.clone());
                 Vote::ReadOnly
             }
             _ => {
                 self.prepared.insert(id.clone());
-                if drawn < 17 { Vote::Unknown { reason } } else { Vote::Commit }
+                if drawn < 17 { Vote::Unknown { reason: reason.into() } } else { Vote::Commit }
             }
         }
     }
@@ -128,7 +128,7 @@ impl Store {
             Some((Decision::Commit, _)) => return DecideAnswer::CommittedBefore,
             None if drawn < 5 => return DecideAnswer::Unknown { message },
             None if drawn >= 13 && !self.is_busy() => {}
-            _ => return DecideAnswer::Refused { reason: "it rolled back".to_owned() },
+            _ => return DecideAnswer::Refused { reason: "it rolled back".into() },
         }
         self.committed.insert(id.clone());
         if flaw != Some(Flaw::NoCommitRow) {
@@ -215,7 +215,7 @@ impl Port {
         let (port, same_call) = (self.clone(), call.clone());
         let reply = Reply::new(move |vote: Vote| {
             let (network, host) = (&port.model.network, Arc::clone(&port.link.host));
-            let is_busy = matches!(&vote, Vote::Abort { reason } if reason == BUSY);
+            let is_busy = matches!(&vote, Vote::Abort { reason } if reason.text == BUSY);
             if !is_busy || network.now() >= deadline {
                 return reply.send(vote);
             }
@@ -224,7 +224,7 @@ impl Port {
             host.inbox.add(later, move || port.send_prepare(same_call, deadline, reply));
         });
         let what = (format!("prepare {}", call.id()), self.model.draw() < 4);
-        let if_down = Vote::Unreachable { reason: "it is down".to_owned() };
+        let if_down = Vote::Unreachable { reason: "it is down".into() };
         self.send(what, (reply, if_down), move |model, name, _| {
             let drawn = model.draw();
             let vote = model.with_store(name, |store| store.prepare(&call, drawn));
@@ -280,11 +280,11 @@ impl LastResource for Port {
         self.verify(check, &what);
         let reply = reply.from_answer(move |answer: DecideAnswer| match answer {
             DecideAnswer::Unknown { message } if flaw == Some(Flaw::LostIsFailed) => {
-                DecideAnswer::Refused { reason: message }
+                DecideAnswer::Refused { reason: message.into() }
             }
             answer => answer,
         });
-        let if_down = DecideAnswer::Unreachable { reason: "it is down".to_owned() };
+        let if_down = DecideAnswer::Unreachable { reason: "it is down".into() };
         self.send((what, self.model.draw() < 5), (reply, if_down), move |model, name, host| {
             model.network.count("decisions of last resources");
             model.state().deciding = Some(host.instance.clone());

@@ -364,7 +364,7 @@ fn upsert(
         stored.reason.as_ref().map(|reason| reason.code.as_str()),
         stored.reason.as_ref().map(|reason| reason.message.as_str()),
         stored.outcome.as_ref().map(json).transpose()?,
-        json(&stored.stores)?,
+        row::stores_summary(stored).map_err(|error| serialize_error(&error))?,
         row::steps_summary(stored, |step| result_positions.get(&step).copied())
             .map_err(|error| serialize_error(&error))?,
         columns.bytes,

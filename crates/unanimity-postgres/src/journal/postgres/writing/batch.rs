@@ -417,7 +417,7 @@ impl<'a> StateColumns<'a> {
         self.reason_codes.push(reason.map(|reason| without_nul(&reason.code)));
         self.reason_messages.push(reason.map(|reason| without_nul(&reason.message)));
         self.outcomes.push(stored.outcome.as_ref().map(json).transpose()?);
-        self.stores.push(json(&stored.stores)?);
+        self.stores.push(row::stores_summary(stored).map_err(|error| invalid(&error))?);
         // The records are found by the id of their coordination, so they need no place.
         let steps = row::steps_summary(stored, |_| leaves_out_results.then_some(0));
         self.steps.push(steps.map_err(|error| invalid(&error))?);

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::ids::{CoordinationId, StoreName};
-use super::operation::Operation;
-use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
-use super::value::Value;
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::operation::Operation;
+use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
+use crate::model::value::Value;
 
 #[derive(Serialize, Deserialize)]
 struct StoredOperation<'a> {
