@@ -253,9 +253,9 @@ impl Core {
 
     /// Lets a caller wait for another process's coordination.
     pub(crate) fn post_follow(&self, id: CoordinationId, follower: Follower) {
-        let Follower { waiter, until, submitted } = follower;
+        let Follower { waiter, until, submitted, has_begun } = follower;
         self.post_request(waiter, move |state, _, waiter| {
-            state.followers.add(&id, vec![Follower { waiter, until, submitted }]);
+            state.followers.add(&id, vec![Follower { waiter, until, submitted, has_begun }]);
         });
     }
 

@@ -3,13 +3,18 @@
 //! A service writes these notes when it starts, before it accepts a request. Their keys begin with
 //! "known ", and a restore keeps them. Invariant: a command writes none.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::clock::now;
 use crate::journal::{Journal, JournalError, JournalReply, NoteChange, NoteList};
+use crate::model::ids::StoreName;
 use crate::model::time::Timestamp;
-use crate::protocol::retention_schedule::{AGE_KEY, UNSTATED_AGE_KEY, age_note, age_of_journal};
+use crate::model::workflow::dispatcher::workflow_of;
+use crate::protocol::retention_schedule::{
+    self, AGE_KEY, CLEARING_PREFIX, UNSTATED_AGE_KEY, age_note, age_of_journal, clearing_note,
+};
 
 use super::operator::offline::query;
 use super::{Coordinator, EngineReply, Ports};
@@ -30,6 +35,13 @@ pub fn register(ports: &mut Ports) -> Result<(), JournalError> {
     if noted.is_none_or(|noted| own && !noted) {
         let put = vec![(CONSENSUS_KEY.to_owned(), if own { "yes" } else { "no" }.to_owned())];
         change_notes(journal, put, CONSENSUS_KEY)?;
+    }
+    let noted = change_notes(journal, Vec::new(), CLEARING_PREFIX)?;
+    let stores = ports.stores.iter().filter(|(name, ..)| workflow_of(name).is_none());
+    let notes = stores.map(|(name, store, _)| clearing_note(name, store.must_be_cleared()));
+    let new: NoteList = notes.filter(|it| !noted.contains(it)).collect();
+    if !new.is_empty() {
+        change_notes(journal, new, CLEARING_PREFIX)?;
     }
     let read = |key: &str| -> Result<Option<String>, JournalError> {
         query(|reply| journal.retention_note(key.to_owned(), reply))
@@ -62,6 +74,12 @@ pub(crate) fn change_notes(
 pub(crate) fn has_consensus(journal: &dyn Journal) -> Result<Option<bool>, JournalError> {
     let notes = change_notes(journal, Vec::new(), CONSENSUS_KEY)?;
     Ok(notes.first().map(|(_, text)| text != "no"))
+}
+
+/// The stores that never take a new transaction for a removed one, even without being cleared.
+pub fn self_clearing_stores(journal: &dyn Journal, reply: JournalReply<BTreeSet<StoreName>>) {
+    let read = |notes: Result<NoteList, _>| Ok(retention_schedule::self_clearing(&notes?));
+    journal.notes(NoteChange::default(), CLEARING_PREFIX, reply.from_answer(read));
 }
 
 /// The age at which finished coordinations are removed by whatever names no age, if there is one.

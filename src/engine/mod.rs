@@ -52,6 +52,7 @@ pub use error::{EngineError, EngineReply};
 pub use operator::queries::LIST_WAIT;
 pub use options::Options;
 pub use projections::ProjectionStatus;
+pub use retention::Removed;
 pub use workflows::runs::RunsAtRest;
 
 use std::sync::Arc;

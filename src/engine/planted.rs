@@ -31,6 +31,8 @@ pub enum Bug {
     FreesLocksWhenAside,
     /// A service keeps its work and its locks while it lacks a dependency.
     NeverStepsAside,
+    /// A round of retention removes an id that a slower one has yet to clear from a store.
+    ClearsOutOfTurn,
 }
 
 thread_local! {

@@ -23,7 +23,9 @@ use super::core::{Core, Message};
 use super::departure::Handover;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
-use super::table::{Entry, SlotKey};
+use super::progress::Standing;
+use super::recovery::followers::Follower;
+use super::table::{Entry, SlotKey, unknown_outcome};
 
 impl Core {
     /// Whether a step that is being drained may be waiting for this request.
@@ -43,9 +45,14 @@ impl Core {
 }
 
 impl Entry {
-    /// Whether the closing service keeps running this saga's hops, for a caller that is waiting.
+    /// Whether it waits for an operator, or for another process.
+    fn needs_help(&self) -> bool {
+        self.machine.is_parked() || self.machine.is_held() || self.is_foreign
+    }
+
+    /// Whether the closing service keeps running this saga's hops, and waits for its end.
     fn drains_hops(&self) -> bool {
-        self.has_local_hops && !self.waiters.is_empty()
+        self.has_local_hops || !self.waiters.is_empty()
     }
 }
 
@@ -123,6 +130,16 @@ impl EngineState {
 
     /// Lets other processes continue what does not have to wait for the steps that are running.
     pub(crate) fn release_idle_work(&mut self, core: &Core) {
+        if self.is_closing {
+            let stuck = self.table.entries().filter(|entry| entry.needs_help());
+            let sagas =
+                stuck.filter_map(|it| self.table.slot_of(it.machine.request().root.as_ref()?));
+            for key in sagas.collect::<Vec<_>>() {
+                if let Some(saga) = self.table.get_mut(key) {
+                    saga.has_stuck_hop = true;
+                }
+            }
+        }
         let is_due = core.is_stopped() || self.is_closing && core.attempts_running() > 0;
         if is_due && core.shares_runs() {
             self.hand_over_all(core, Handover::Voluntary, |entry| entry.machine.run().is_some());
@@ -153,12 +170,27 @@ impl EngineState {
                 && !entry.machine.awaits_response()
                 && !entry.progress.is_waiting();
             // A choreographed saga continues in other processes.
-            let continues_elsewhere = !request.needs_stores_here() && !entry.drains_hops();
-            let needs_help =
-                entry.machine.is_parked() || entry.machine.is_held() || entry.is_foreign;
-            !needs_help && !continues_elsewhere && !is_delivering_events
+            let continues_elsewhere =
+                !request.needs_stores_here() && (!entry.drains_hops() || entry.has_stuck_hop);
+            !entry.needs_help() && !continues_elsewhere && !is_delivering_events
         });
         self.is_idle = !is_busy && !self.senders.is_waiting();
+    }
+
+    /// Tells the callers of work that has begun that another service finishes it.
+    fn respond_to_unfinished(&mut self, core: &Core) {
+        let mut callers = self.followers.take_submitters();
+        for key in self.table.keys_where(|it| it.progress.standing() != Standing::Waiting) {
+            let Some(entry) = self.table.get_mut(key) else { continue };
+            callers.extend(Follower::of_entry(entry));
+        }
+        let message = "in doubt: the service was closed before this request had finished; a \
+            service with the same journal finishes it; call wait_for() there for the outcome";
+        let outcome = unknown_outcome("transaction.under_way", message);
+        for Follower { waiter, submitted, .. } in callers {
+            let result = submitted.map(|(it, began)| core.result_of(&it, outcome.clone(), began));
+            waiter.send(result.ok_or(EngineError::Closed));
+        }
     }
 
     /// Responds to the caller of `close` if the engine is idle.
@@ -210,8 +242,8 @@ impl Coordinator {
         self.stop();
     }
 
-    /// Stops the engine: the journal flushes its queue, waiting callers receive
-    /// [`EngineError::Closed`], and the stores are closed. This call blocks.
+    /// Stops the engine: the journal flushes its queue, waiting callers receive an unknown outcome
+    /// or [`EngineError::Closed`], and the stores are closed. This call blocks.
     pub fn shut_down(&self) {
         self.shut_down_without_stores();
         for (_, store, _) in &self.core.ports.stores {
@@ -241,6 +273,7 @@ impl Coordinator {
         self.core.ports.journal.close();
         self.core.post_work(|state, core| {
             state.release_at_shutdown(core);
+            state.respond_to_unfinished(core);
             state.fail_callers(&EngineError::Closed);
         });
         self.core.close_own_bus();

@@ -91,6 +91,8 @@ pub(crate) struct Entry {
     pub(crate) is_nested: bool,
     /// Whether it is a choreographed saga whose stores are all in this closing service.
     pub(crate) has_local_hops: bool,
+    /// Whether one of those hops cannot finish here.
+    pub(crate) has_stuck_hop: bool,
     /// The responses of steps that the machine has not received yet.
     pub(crate) gathered: Vec<Input>,
     /// The permit state.
@@ -133,6 +135,7 @@ impl Entry {
             is_begun: false,
             is_commit_unsent: false,
             has_local_hops: false,
+            has_stuck_hop: false,
             stepped_at: Timestamp::PAST,
             timer: None,
         }
@@ -297,8 +300,12 @@ impl Entry {
 pub(crate) fn unconfirmed_outcome() -> Outcome {
     let message = "in doubt: the journal has not yet confirmed the decision, which is still being \
          written; call wait_for() to wait for the outcome";
+    unknown_outcome("journal.unconfirmed", message)
+}
+
+pub(crate) fn unknown_outcome(code: &str, message: &str) -> Outcome {
     Outcome {
-        code: Some("journal.unconfirmed".to_owned()),
+        code: Some(code.to_owned()),
         message: Some(message.to_owned()),
         ..Outcome::for_all_operations(OutcomeKind::Unknown, TransactionState::Prepared, 0)
     }

@@ -270,12 +270,12 @@ class Internals:
         """Retry parked steps, each identified by its operation id and coordination id."""
         return await self._service._redrive_steps(steps, reason)
 
-    async def remove_finished(self, age_seconds: float) -> int:
+    async def remove_finished(self, age_seconds: float, batch: int = 500) -> int:
         """Remove coordinations that finished over `age_seconds` ago from stores and journal.
 
         Returns their number.
         """
-        return await self._service._clear_stores(age_seconds, removes=True)
+        return await self.call_engine(Coordinator.remove_old, age_seconds, batch)
 
 
 class TransactionInternals:

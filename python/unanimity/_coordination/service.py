@@ -973,17 +973,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         unobserved.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         self._coordinator.abort(coordination_id, reason, unobserved)
 
-    async def _clear_stores(self, age_seconds: float, *, removes: bool = False) -> int:
-        """Make the stores forget coordinations that finished more than `age_seconds` ago.
-
-        With `removes`, the journal then deletes those that every store has forgotten. Returns
-        the number deleted.
-        """
-        removed_count: int = await self._call_coordinator(
-            lambda coordinator, future: coordinator.clear_stores(age_seconds, future, removes)
-        )
-        return removed_count
-
     async def recover(self) -> RecoveryReport:
         """Finish or resume the coordinations that this process or a dead one has left open.
 

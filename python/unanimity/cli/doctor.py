@@ -234,7 +234,7 @@ def _retention_findings(
     else:
         # Allow an extra day: removal is periodic, and happens only while a service is running.
         days = seconds / _DAY
-        old = reader.count_ended((days + 1) * _DAY, True)
+        old = reader.count_ended((days + 1) * _DAY)
         if old:
             yield note(
                 "retention",

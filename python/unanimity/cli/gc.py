@@ -1,15 +1,16 @@
 """`unanimity gc`: remove old finished coordinations, as services do automatically.
 
 It performs the same cleanup that a service runs periodically (`retention.finished_days`), but on
-demand and for any age. The given stores forget the coordinations first. Sagas, eventual operations
-and the transactions of workflow runs are kept if their stores are not given, because a store would
-mistake a new operation with the same id for the old one. A run is kept with its parts. Invariants:
+demand and for any age. The given stores forget the coordinations first. A coordination is kept if
+another store would mistake a new one with its id for the old one: any store of a saga, an eventual
+change or a run, and one with `forget_transactions`. A run is kept with its parts. Invariants:
 open coordinations are never removed; each batch is a short transaction, so other writers can
 proceed between batches; an interrupted run leaves the journal consistent.
 """
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from argparse import Namespace
@@ -25,7 +26,7 @@ from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows
 from .._config import CoordinationConfig, config_of
 from .._config.node import data_dir_of, has_cluster, known_node_id
 from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY
+from .._engine import ERASURE_NOTE_KEY, Coordinator
 from .._exceptions import ConfigError, ConsensusError
 from .._observe.history.export import pages
 from .._observe.history.records import history_filter
@@ -36,8 +37,8 @@ from .recover import check_paths, stores_of
 from .services import all_in_cluster, call_service, is_in_cluster
 
 if TYPE_CHECKING:
-    from .._engine import JournalReader
     from .._operate.control.deployment import Reader
+    from .._service import CoordinationService
 
 _DAY = 86_400.0
 _WITHOUT_STEPS = ("two_phase_commit", "event_sourcing")
@@ -93,7 +94,7 @@ def gc_verb(arguments: Namespace) -> int:
 def _print_kept(kept: int, *, is_clustered: bool) -> None:
     say(
         f"{count_of(kept, 'coordination')} "
-        f"{'is' if kept == 1 else 'are'} kept, because their steps are recorded in stores that "
+        f"{'is' if kept == 1 else 'are'} kept, because of records in stores that "
         f"{'no single service here uses' if is_clustered else 'were not specified'}, or that are "
         "not responding; "
         + (
@@ -114,28 +115,27 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
     journal = existing_journal(arguments.journal)
     check_paths(stores, stores)
     with open_journal(journal) as reader:
-        # In this order, an end record that arrives between the counts cannot hide one with steps.
-        without_steps = reader.count_ended(age, False)
-        old = reader.count_ended(age, True)
-        has_steps = old > without_steps
+        old = reader.count_ended(age)
         if arguments.dry_run:
-            kept = _count_kept(reader, age, [stores.keys()]) if has_steps else 0
+            kept = _count_kept(reader, age, [stores.keys()], set(reader.self_clearing_stores()))
             notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
             return _Removal(max(0, old - kept), kept, notes, reader.status())
+
+    def remove(config: CoordinationConfig | None) -> int:
+        return call_service(journal, stores, config, lambda it: _remove(it, age, arguments, old))
+
     config, removed_count = arguments.settings, 0
-    has_decisions = old > 0 and config is not None and has_cluster(config)
-    if stores or has_steps or has_decisions:
+    if old:
         try:
-            removed_count = call_service(
-                journal, stores, _for_cleanup(config), lambda it: Internals(it).remove_finished(age)
-            )
+            is_needed = stores or (config is not None and has_cluster(config))
+            removed_count = remove(_for_cleanup(config) if is_needed else None)
         except (ConfigError, ConsensusError) as error:
-            if stores or has_steps:
+            if stores:
                 raise
             warn(f"the cluster keeps the decisions of the removed coordinations: {error}")
+            removed_count = remove(None)
     with open_journal(journal) as reader:
-        removed_count += _remove(reader, age, arguments.batch, began)
-        kept = reader.count_ended(age + time.monotonic() - began, True)
+        kept = reader.count_ended(age + time.monotonic() - began)
         given_back = reader.shrink() if arguments.shrink else 0
         notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
         return _Removal(removed_count, kept, notes, reader.status(), given_back)
@@ -155,15 +155,15 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
     began = time.monotonic()
     services = all_in_cluster(arguments.journal, arguments)
     reader = services[0]
-    old = reader.count_ended(age, True)
+    old = reader.count_ended(age)
     counts: list[int] = []
     if arguments.dry_run:
         stores = [{row["store"] for row in service.stores()} for service in services]
-        kept = _count_kept(reader, age, stores)
+        kept = _count_kept(reader, age, stores, set())
     else:
         for service in services:
             counts.append(service.work("remove_old", age=age + time.monotonic() - began))
-        kept = reader.count_ended(age + time.monotonic() - began, True)
+        kept = reader.count_ended(age + time.monotonic() - began)
     notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
     removed_count = max(0, old - kept) if arguments.dry_run else sum(counts)
     return _Removal(removed_count, kept, notes, reader.status())
@@ -176,9 +176,11 @@ def _count_notes(reader: Reader, age: float) -> int:
     return sum(ERASURE_NOTE_KEY in row["metadata"] for row in pages(reader, chosen))
 
 
-def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) -> int:
+def _count_kept(
+    reader: Reader, age: float, stores: Sequence[AbstractSet[str]], self_clearing: AbstractSet[str]
+) -> int:
     """Count the coordinations that must be kept because no one set in `stores` has all their
-    stores.
+    stores. A transaction does not need those that are `self_clearing`.
     """
     before, count, held = (time.time() - age) * 1e6, 0, Counter[str]()
     links = Counter[str]()
@@ -191,8 +193,9 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
             continue
         run, names = row["metadata"].get(RUN_KEY), row["participating_stores"]
         needed = {it for it in names if it != INBOX_STORE and not workflows_in([it])}
-        is_remembered = run is not None or row["coordination_type"] not in _WITHOUT_STEPS
-        is_clear = not is_remembered or any(known >= needed for known in stores)
+        if run is None and row["coordination_type"] in _WITHOUT_STEPS:
+            needed -= self_clearing
+        is_clear = any(known >= needed for known in stores)
         if not is_clear or row["coordination_id"] in held or ERASURE_NOTE_KEY in row["metadata"]:
             count += 1 + links[row["coordination_id"]]
             held[run] += 1
@@ -224,20 +227,16 @@ def _age(arguments: Namespace) -> float:
     return age
 
 
-def _remove(reader: JournalReader, age: float, batch: int, began: float) -> int:
-    """Remove the coordinations without steps that were old enough when the command `began`.
-
-    Returns their number.
-    """
-    total = reader.count_ended(age, False) if sys.stderr.isatty() else 0
-    progress, done = Progress("removing", total), 0
-    while True:
-        removed_count = reader.remove_ended(age + time.monotonic() - began, batch, False)
-        progress.step(removed_count)
-        done += removed_count
-        if removed_count < batch:
-            progress.end()
-            return done
+async def _remove(service: CoordinationService, age: float, arguments: Namespace, old: int) -> int:
+    """Remove what can be removed of the `old` coordinations, and return their number."""
+    began, internals, progress = time.monotonic(), Internals(service), Progress("removing", old)
+    removal = asyncio.ensure_future(internals.remove_finished(age, arguments.batch))
+    while sys.stderr.isatty() and not (await asyncio.wait([removal], timeout=1))[0]:
+        left = await internals.call_engine(Coordinator.count_ended, age + time.monotonic() - began)
+        progress.step_to(max(0, old - left))
+    progress.step_to(await removal)
+    progress.end()
+    return removal.result()
 
 
 def _print_space(total: int | None, free: int | None, given_back: int) -> None:

@@ -89,6 +89,9 @@ def _results(reader: JournalReader, found: dict[str, Any]) -> dict[str, Any]:
         "restored_at": None if found["restored"] is None else utc_time(found["restored"]),
         "commits": commits,
         "runs": [{"run": id, "state": _state_of(reader.describe(id))} for id in runs],
+        "unfinished": [
+            {"coordination_id": id, "stores": stores} for id, stores in found["unfinished"].items()
+        ],
         "held": [
             {"coordination_id": it["id"], "stores": it["stores"], "decision": it["decision"]}
             for it in found["held"]
@@ -147,6 +150,9 @@ def _print_commits(results: dict[str, Any]) -> None:
     if results["runs"]:
         say("\nan open run is parked at its lost commit until you retry it; a lost run is gone")
         say(text_table(("run", "state"), [tuple(it.values()) for it in results["runs"]], None))
+    if work := [(it["coordination_id"], ", ".join(it["stores"])) for it in results["unfinished"]]:
+        say("\nthis work had begun, and will be neither finished nor undone; check its stores")
+        say(text_table(("coordination", "stores"), work, None))
     say(f"\nstores asked: {plain(', '.join(results['stores_asked'])) or 'none'}")
     for store, reason in results["stores_not_asked"].items():
         say(f"could not ask {plain(store)}: {plain(reason)}")

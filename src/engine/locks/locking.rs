@@ -664,7 +664,7 @@ impl Core {
                             Some(_) => refuse(&request, caller.waiter, code, message.clone()),
                             // This caller is only waiting for the outcome, and has no request to
                             // reject.
-                            None => follow(caller),
+                            None => follow(Follower { has_begun: false, ..caller }),
                         }
                     }
                 }

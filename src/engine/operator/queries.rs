@@ -27,7 +27,7 @@ use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
 use crate::engine::planted::Bug;
-use crate::engine::recovery::followers::Follower;
+use crate::engine::recovery::followers::{Follower, lost_result};
 use crate::engine::table::{Entry, unconfirmed_outcome};
 use crate::engine::visibility::Lookup;
 use crate::engine::{Coordinator, Found, Waiter};
@@ -381,6 +381,9 @@ impl EngineState {
             {
                 Ok(Some(stored)) if is_settled(&stored) => waiter.send(Ok(found_result(&stored))),
                 Ok(Some(_)) => core.post_follow(id, Follower::of_end(waiter)),
+                Ok(None) if core.rewind.notes().unfinished.contains_key(&id) => {
+                    waiter.send(Ok(lost_result(&id)));
+                }
                 Ok(None) => waiter.send(Err(EngineError::NotFound { id: id.to_string() })),
                 Err(error) => waiter.send(Err(error.into())),
             },

@@ -22,7 +22,7 @@ use crate::engine::core::Core;
 use crate::engine::error::EngineError;
 use crate::engine::locks::locking::release_grants;
 use crate::engine::operator::queries::{find_results, found_result, is_settled};
-use crate::engine::table::{Entry, unconfirmed_outcome};
+use crate::engine::table::{Entry, unconfirmed_outcome, unknown_outcome};
 
 /// Suspended runs are polled only once per this many maintenance ticks.
 const SLEEPERS_EVERY: u32 = 20;
@@ -44,6 +44,8 @@ pub(crate) struct Follower {
     pub(crate) until: Option<Timestamp>,
     /// The caller's request and when it began, unless the caller is in `wait_for`.
     pub(crate) submitted: Option<(Arc<CoordinationRequest>, Timestamp)>,
+    /// Whether the journal is known to have had the coordination.
+    pub(crate) has_begun: bool,
 }
 
 /// The extra time that the caller of a repeated request waits. The owning process responds to its
@@ -55,7 +57,7 @@ const READ_WAIT: Duration = Duration::from_secs(1);
 impl Follower {
     /// The follower for a caller of `wait_for`.
     pub(crate) fn of_end(waiter: Waiter) -> Self {
-        Self { waiter, until: None, submitted: None }
+        Self { waiter, until: None, submitted: None, has_begun: true }
     }
 
     /// The follower for a caller whose response is due `grace` after the timeout of its request.
@@ -65,7 +67,7 @@ impl Follower {
         grace: Duration,
     ) -> Self {
         let until = Some(began_at + request.timeout + grace);
-        Self { waiter, until, submitted: Some((Arc::clone(request), began_at)) }
+        Self { waiter, until, submitted: Some((Arc::clone(request), began_at)), has_begun: true }
     }
 
     /// The followers for the callers of a request that started at `began_at`.
@@ -294,15 +296,21 @@ impl Followers {
                 }
                 return;
             }
-            Some(stored) => Ok(found_result(stored)),
-            None => Err(EngineError::NotFound { id: id.to_string() }),
+            Some(stored) => found_result(stored),
+            None => lost_result(id),
         };
         let Followed { callers, kept_locks, .. } = self.by_id.remove(id).unwrap_or_default();
         if let Some(manager) = &core.ports.locks {
             release_grants(manager.as_ref(), &RequesterId::from(id), &kept_locks);
         }
         for caller in callers {
-            caller.waiter.send(result.clone());
+            if found.is_none() && !caller.has_begun {
+                caller.waiter.send(Err(EngineError::NotFound { id: id.to_string() }));
+                continue;
+            }
+            let stores = caller.submitted.map(|(request, _)| request.stores.clone());
+            let stores = stores.unwrap_or_else(|| result.stores.clone());
+            caller.waiter.send(Ok(CoordinationResult { stores, ..result.clone() }));
         }
     }
 
@@ -315,6 +323,12 @@ impl Followers {
     /// Removes and returns the kept locks of each coordination.
     pub(crate) fn take_locks(&mut self) -> impl Iterator<Item = (&CoordinationId, Vec<Grant>)> {
         self.by_id.iter_mut().map(|(id, followed)| (id, std::mem::take(&mut followed.kept_locks)))
+    }
+
+    /// Removes and returns the callers that have submitted a request.
+    pub(crate) fn take_submitters(&mut self) -> Vec<Follower> {
+        let all = self.by_id.values_mut();
+        all.flat_map(|it| it.callers.extract_if(.., |caller| caller.submitted.is_some())).collect()
     }
 
     /// Removes and returns all waiting callers.
@@ -344,6 +358,21 @@ impl Followed {
             let outcome = Outcome { message: Some(message.to_owned()), ..unconfirmed_outcome() };
             waiter.send(Ok(core.result_of(&request, outcome, began_at)));
         }
+    }
+}
+
+/// The result for a coordination that has begun, but is no longer in the journal.
+pub(crate) fn lost_result(id: &CoordinationId) -> CoordinationResult {
+    let message = "in doubt: it has begun, but the journal has lost or removed it since; its steps \
+        may have taken effect; run `unanimity reconcile`, and check its stores";
+    CoordinationResult {
+        id: id.clone(),
+        outcome: unknown_outcome("journal.rewound", message),
+        duration_ms: 0,
+        stores: Vec::new(),
+        is_repeated: false,
+        is_unreported: false,
+        lock_error: None,
     }
 }
 

@@ -10,10 +10,11 @@
 //! that the journal has failed to announce.
 //! A replaced owner normally finds out when it writes its next record. These coordinations write
 //! none while they wait, so a process that was paused would keep them forever. Invariant: a
-//! coordination is dropped only if the journal has a higher epoch for it than this process does.
-//! Epochs are checked every five seconds.
+//! coordination is dropped only if the journal has another owner or a higher epoch for it, or has
+//! removed it. That is checked every five seconds.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::journal::{JournalError, StoredCoordination};
@@ -150,6 +151,15 @@ impl EngineState {
         let Some(entry) = self.table.get(key) else { return };
         match owner {
             Owner::Other if writes_no_records(entry) || is_parked(entry) => self.deposed(core, key),
+            Owner::Absent if writes_no_records(entry) || is_parked(entry) => {
+                // It was taken over and removed, unless the journal now reports a loss.
+                let depose = move |core: &Arc<Core>, probed: Result<(), JournalError>| {
+                    if probed.is_ok() {
+                        core.post_work(move |state, core| state.deposed(core, key));
+                    }
+                };
+                core.ports.journal.probe(core.reply(depose));
+            }
             Owner::This { messages } if messages > 0 && entry.machine.run().is_some() => {
                 self.step(core, key, Input::Run(RunInput::Notified(messages)));
             }
@@ -172,7 +182,10 @@ impl EngineState {
                 core.reply(move |core, found: Result<Vec<StoredCoordination>, JournalError>| {
                     // The requests are freed here rather than under the engine's lock.
                     let row = |it: StoredCoordination| {
-                        (it.request.id.clone(), (it.epoch, it.run.map_or(0, |run| run.messages)))
+                        // A new coordination with the same id begins with the first epoch again.
+                        let is_own = it.owner == *core.ports.journal.instance();
+                        let epoch = if is_own { it.epoch } else { u32::MAX };
+                        (it.request.id.clone(), (epoch, it.run.map_or(0, |run| run.messages)))
                     };
                     let rows: Option<HashMap<_, _>> =
                         found.ok().map(|found| found.into_iter().map(row).collect());

@@ -24,12 +24,6 @@ fn notes(journal: &dyn Journal, change: NoteChange) -> Result<Notes, JournalErro
     Ok(Notes::parse(&wait(|reply| journal.notes(change, Notes::PREFIX, reply))?))
 }
 
-/// Notes that coordinations which began by this time may be removed without their stores.
-pub fn free(journal: &dyn Journal, through: Timestamp) -> Result<(), JournalError> {
-    let before = notes(journal, NoteChange::default())?;
-    notes(journal, NoteChange::default().freed(&before, through)).map(drop)
-}
-
 /// The commits of the unacknowledged losses that the journal still lacks, oldest first.
 fn lost_commits(journal: &dyn Journal, notes: &Notes) -> Result<Vec<LostCommit>, JournalError> {
     let entries = wait(|reply| journal.notes(NoteChange::default(), LostCommits::PREFIX, reply))?;
@@ -90,6 +84,7 @@ fn describe(notes: &Notes, commits: &[LostCommit]) -> String {
     let all = json!({
         "losses": notes.open_losses().iter().map(loss).collect::<Vec<_>>(),
         "commits": commits.iter().map(commit).collect::<Vec<_>>(),
+        "unfinished": notes.unfinished,
         "held": held.collect::<Vec<_>>(),
         "asked": asked.collect::<Vec<_>>(),
         "unasked": unasked,

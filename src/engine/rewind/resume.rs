@@ -2,7 +2,8 @@
 //!
 //! The process's memory is then ahead of the journal, so it drops everything that it drives, and
 //! adopts it again as if it had restarted. Invariant: its open two-phase commits are recorded again
-//! before that, with every commit that was confirmed, so recovery finishes them.
+//! before that, with every commit that was confirmed, so recovery finishes them. Other work
+//! whose begin is lost is listed for the operator, because its steps cannot safely be repeated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::engine::table::Entry;
 use crate::journal::{Append, JournalError};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
-use crate::model::request::CoordinationType;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 
 const RETRY_WAIT: Duration = Duration::from_millis(200);
 
@@ -24,6 +25,11 @@ impl EngineState {
     pub(crate) fn journal_rewound(&mut self, core: &Core) {
         let awaited = Awaited::new(core);
         let again = self.table.recorded_entries().flat_map(|it| core.records_of(it)).collect();
+        let others = self.table.recorded_entries().map(|it| (it.machine.request(), it));
+        let others = others.filter(|(request, it)| {
+            request.kind != CoordinationType::TwoPhaseCommit && !it.machine.is_dispatcher()
+        });
+        let others = others.map(|(request, _)| Arc::clone(request)).collect();
         self.adopted_conflicts.clear();
         self.key_order.reads.is_stale = true;
         self.orphans.forget_all(core.clock.now());
@@ -32,7 +38,7 @@ impl EngineState {
         }
         // The journal must reject these records, so they precede the request.
         self.flush(core);
-        core.resume_journal(again, awaited);
+        core.resume_journal((again, others), awaited);
     }
 }
 
@@ -67,14 +73,15 @@ impl Core {
         records
     }
 
-    fn resume_journal(&self, again: Vec<Append>, awaited: Awaited) {
-        let same = again.clone();
+    fn resume_journal(&self, work: (Vec<Append>, Vec<Arc<CoordinationRequest>>), awaited: Awaited) {
+        let again = work.0.clone();
         let reply = self.reply(move |core, resumed: Result<(), JournalError>| {
             if let Err(error) = resumed {
                 tracing::debug!(%error, "cannot continue after the journal's loss yet");
-                return core.after(RETRY_WAIT, |core| core.resume_journal(same, awaited));
+                return core.after(RETRY_WAIT, |core| core.resume_journal(work, awaited));
             }
-            core.note_loss("it lacks a record that it had confirmed to a running service".into());
+            let reason = "it lacks a record that it had confirmed to a running service";
+            core.note_loss_of(reason.into(), work.1);
             drop(awaited);
             core.recover(Collector::new(None));
             core.sweep(None);

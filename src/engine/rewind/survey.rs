@@ -19,6 +19,7 @@ use crate::engine::core::Core;
 use crate::journal::{HistoryFilter, JournalError, NoteChange};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::markers::{Attempt, Marker, Markers};
 use crate::protocol::rewind::{LostCommits, Notes, Owner};
@@ -220,13 +221,26 @@ impl Core {
 
     /// Notes a loss, however long that takes, and then searches the stores.
     pub(super) fn note_loss(&self, reason: String) {
+        self.note_loss_of(reason, Vec::new());
+    }
+
+    /// Like [`Self::note_loss`], and lists those of these running requests that the journal lacks.
+    pub(super) fn note_loss_of(&self, reason: String, running: Vec<Arc<CoordinationRequest>>) {
         let (this, awaited) = (self.this.clone(), Awaited::new(self));
         self.ports.runtime.spawn_boxed(async move {
             while let Some(core) = Self::running(&this) {
                 let note = async |core: &Arc<Self>| {
                     let at =
                         core.update_notes(NoteChange::default()).await?.next_loss(core.clock.now());
-                    core.update_notes(NoteChange::default().loss(at, &reason)).await
+                    let mut change = NoteChange::default().loss(at, &reason);
+                    for some in running.chunks(super::IDS_PER_QUERY) {
+                        let ids = some.iter().map(|it| it.id.clone()).collect();
+                        let lost = answer_of(|it| core.ports.journal.find_unknown(ids, it)).await?;
+                        for request in some.iter().filter(|it| lost.contains(&it.id)) {
+                            change = change.unfinished(&request.id, &request.stores);
+                        }
+                    }
+                    core.update_notes(change).await
                 };
                 if note(&core).await.is_ok() {
                     return core.survey(awaited);

@@ -71,11 +71,12 @@ async def test_a_service_that_has_not_started_keeps_its_store():
     assert store.commits_at_close == [1]
 
 
+@pytest.mark.parametrize("is_awaited", [True, False])
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize(
     "kind", [CoordinationType.SAGA_ORCHESTRATION, CoordinationType.SAGA_CHOREOGRAPHY]
 )
-async def test_close_lets_a_saga_run_its_remaining_steps(kind, fails, make_service):
+async def test_close_lets_a_saga_run_its_remaining_steps(kind, fails, is_awaited, make_service):
     shop, called, is_closing = Participant("shop"), [], asyncio.Event()
 
     @shop.operation("do")
@@ -90,12 +91,46 @@ async def test_close_lets_a_saga_run_its_remaining_steps(kind, fails, make_servi
     saga = CoordinationRequest("order", kind, ["shop"], steps)
     call = asyncio.ensure_future(service.coordinate_transaction(saga))
     await until(lambda: called)
+    if not is_awaited:
+        # The next service resumes it, and has no caller.
+        await service.close(0)
+        await asyncio.wait([call])
+        service = make_service({"shop": shop})
+        called.clear()
+        await service.describe("order")
+        await until(lambda: called)
     closed = asyncio.ensure_future(service.close(PATIENCE))
     await until(lambda: service._closed)
     is_closing.set()
     await closed
-    assert (await call).success is not fails
     assert called == ["a", "b", "c", *["undo", "undo"] * fails]
+    assert not is_awaited or (await call).success is not fails
+
+
+@pytest.mark.parametrize("kind", list(CoordinationType))
+async def test_a_caller_whose_work_outlasts_the_drain_is_told_that_it_is_in_doubt(
+    kind, make_service
+):
+    class Stuck(Ledger):
+        async def hang(self, _):
+            is_called.set()
+            await asyncio.Event().wait()
+
+        prepare_transaction = execute_operation = compensate_operation = apply_event = hang
+
+    is_called, service = asyncio.Event(), make_service({"shop": Stuck("shop")})
+    operation = {"store": "shop", "type": "put", "key": "k"}
+    if kind is CoordinationType.EVENT_SOURCING:
+        operation = {"store": "shop", "type": "placed", "stream": "orders"}
+    elif kind.value.startswith("saga"):
+        operation["compensation"] = None
+    call = asyncio.ensure_future(
+        service.coordinate_transaction(CoordinationRequest("order", kind, ["shop"], [operation]))
+    )
+    await until(lambda: is_called.is_set() or call.done())
+    await service.close(0)
+    result = await call
+    assert (result.outcome.name, result.code) == ("UNKNOWN", "transaction.under_way")
 
 
 async def test_the_file_has_the_records_of_a_closed_service_while_another_is_open(tmp_path):

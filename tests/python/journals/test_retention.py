@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,12 @@ import pytest
 
 from ledger import Ledger, request
 from operating.cli_journals import run as run_command
+from operating.cli_journals import wait_until_recorded
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import lock_node
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
-from suite import ROOT
+from suite import ROOT, sized
 from unanimity import (
     CommitResult,
     ConfigError,
@@ -30,6 +32,9 @@ from unanimity import (
     RaftConsensusService,
     Saga,
 )
+from unanimity._backends.locks.managers import LocalLockManager
+from unanimity._coordination.internals import Internals
+from unanimity._engine import Coordinator
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from user_code.staged_folder import Folder
 from waiting import until
@@ -384,35 +389,83 @@ async def test_retention_prunes_the_decisions_of_removed_coordinations(
             await until(lambda: ids() == [kept])
 
 
-@pytest.mark.parametrize("place", ["file", "postgres"])
-async def test_an_id_stays_until_every_round_that_is_clearing_it_has_ended(
+class Forgetful(Ledger):
+    """Lists the ids that it is told to forget, and responds once `may_forget` is set."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.forgotten: list[str] = []
+        self.may_forget = asyncio.Event()
+        self.may_forget.set()
+
+    async def forget_transactions(self, transaction_ids: list[str]) -> None:
+        self.forgotten += transaction_ids
+        await self.may_forget.wait()
+
+
+@pytest.mark.parametrize(
+    "place", sized(gate=["file"], long=["file", "postgres", "cluster", "other locks"])
+)
+async def test_a_store_that_hangs_in_a_round_keeps_its_own_ids_and_no_others(
     tmp_path: Path, postgres: PostgresCluster, place: str
 ) -> None:
-    class Slow(Ledger):
-        async def forget_transactions(self, transaction_ids: list[str]) -> None:
-            is_forgetting.set()
-            await may_forget.wait()
+    async def open_service(right: Ledger, **options: Any) -> CoordinationService:
+        stores = {"left": Ledger("left"), "right": right}
+        config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
+        service = CoordinationService(stores, node, journal=journal, config=config, **options)
+        return await stack.enter_async_context(service)
 
-    def service(make: Any) -> CoordinationService:
-        stores = {name: make(name) for name in ("left", "right")}
-        return CoordinationService(stores, journal=journal, config={"retention": settings})
-
-    async def has_waited() -> bool:
-        assert await quick.describe(id) is not None
-        return any(it.state == "waiting" for it in await quick.locks())
-
-    async def is_removed() -> bool:
+    async def is_removed(id: str) -> bool:
         return await quick.describe(id) is None
 
-    journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)
-    settings = {"finished_days": 1e-6, "retention_interval_seconds": 0.05}
-    is_forgetting, may_forget = asyncio.Event(), asyncio.Event()
-    async with service(Slow) as slow:
-        id = await _put(slow, "a")
-        await is_forgetting.wait()
-        async with service(Ledger) as quick:
-            try:
-                await until(has_waited)
-            finally:
-                may_forget.set()
-            await until(is_removed)
+    stuck, healthy = Forgetful("right"), Forgetful("right")
+    stuck.may_forget.clear()
+    journal: Any = journal_dsn(postgres) if place == "postgres" else tmp_path / "journal.db"
+    async with AsyncExitStack() as stack:
+        node = None
+        if place == "cluster":
+            name, journal = f"127.0.0.1:{free_port()}", None
+            node = RaftConsensusService(name, [name], 5_000, 100, data_dir=tmp_path / "node")
+            await stack.enter_async_context(node)
+        slow = await open_service(stuck)
+        stack.callback(stuck.may_forget.set)
+        await slow.coordinate_transaction(request("both"))
+        await until(lambda: stuck.forgotten)
+        locks = {"lock_manager": LocalLockManager()} if place == "other locks" else {}
+        quick = await open_service(healthy, **locks)
+        await slow.coordinate_transaction(request("other", "left"))
+        await until(lambda: is_removed("other"))
+        assert not await is_removed("both")
+        assert (stuck.forgotten, healthy.forgotten) == (["both"], [])
+        stuck.may_forget.set()
+        await until(lambda: is_removed("both"))
+
+
+@pytest.mark.parametrize("place", sized(gate=["file"], long=["file", "postgres"]))
+@pytest.mark.parametrize("removal", ["gc", "erase"])
+async def test_an_id_stays_in_use_until_a_store_that_was_left_out_has_forgotten_it(
+    tmp_path: Path, postgres: PostgresCluster, place: str, removal: str
+) -> None:
+    journal = journal_dsn(postgres) if place == "postgres" else str(tmp_path / "journal.db")
+    stores = {"left": Ledger("left"), "right": Forgetful("right")}
+    async with CoordinationService(stores, journal=journal) as service:
+        for id, store in (("plain", "left"), ("remembered", "right")):
+            await service.coordinate_transaction(request(id, store, metadata={"by": "ann"}))
+        await asyncio.to_thread(wait_until_recorded, "--journal", journal)
+        if removal == "gc":
+            gc = "gc", "--older-than", "0s", "--journal", journal
+            planned = await asyncio.to_thread(run_command, *gc, "--dry-run", "--json")
+            assert json.loads(planned.stdout)["kept"] == 1
+            done = await asyncio.to_thread(run_command, *gc)
+            assert done.returncode == 0 and "1 coordination is kept" in done.stdout
+        else:
+            async with CoordinationService({}, journal=journal) as eraser:
+                await Internals(eraser).call_engine(Coordinator.remove, ["plain", "remembered"])
+            assert "ann" not in str([it.metadata for it in await service.history()])
+        assert (await service.coordinate_transaction(request("plain", "left"))).success
+        again = request("remembered", "right")
+        again.operations[0]["value"] = 2
+        assert (await service.coordinate_transaction(again)).code == "request.conflict"
+        await Internals(service).remove_finished(0)
+        assert "remembered" in stores["right"].forgotten
+        assert (await service.coordinate_transaction(again)).success

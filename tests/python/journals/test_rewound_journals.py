@@ -19,6 +19,7 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     FileStore,
+    Participant,
     SqliteStore,
     TransactionAborted,
     durable,
@@ -522,7 +523,16 @@ async def test_a_service_that_survives_a_failover_continues_from_the_journal(sit
     late = Late("late")
     late.commit_answer = ConnectionError("down")
     config = {"timeouts": {"commit_phase_timeout_seconds": 0.2}, **QUICK}
-    stores = {"shop": shop.store(), "late": late}
+    mail, is_sending, may_send = Participant("mail"), asyncio.Event(), asyncio.Event()
+
+    @mail.operation("send")
+    async def send(request):
+        is_sending.set()
+        await may_send.wait()
+
+    steps = [{"store": "mail", "type": "send", "compensation": None}]
+    letter = CoordinationRequest("letter", "saga_orchestration", ["mail"], steps, 60, "session")
+    stores = {"shop": shop.store(), "late": late, "mail": mail}
     with primary, standby:
         async with site.service(stores, config, workflows=[payout]) as service:
             handle = await service.start_workflow(payout, None, id="payout")
@@ -535,6 +545,8 @@ async def test_a_service_that_survives_a_failover_continues_from_the_journal(sit
                 await until(lambda: primary.query("postgres", senders) == [["0"]])
             await shop.pay(service, "finished")
             await transfer(service, shop)
+            sent = asyncio.ensure_future(service.coordinate_transaction(letter))
+            await is_sending.wait()
             if not lags:
                 await replicate()
             await asyncio.to_thread(primary.kill)
@@ -550,6 +562,12 @@ async def test_a_service_that_survives_a_failover_continues_from_the_journal(sit
             found = await site.command("reconcile", code=int(lags))
             assert [it["coordination_id"] for it in found["commits"]] == ["finished"] * lags
             assert await shop.count(service) == 3
+            may_send.set()
+            for result in (await sent, await service.wait_for("letter")):
+                assert result.outcome.name == ("UNKNOWN" if lags else "COMMITTED")
+            assert found["unfinished"] == [{"coordination_id": "letter", "stores": ["mail"]}] * lags
+            await site.command("reconcile", "--apply")
+            assert (await site.command("reconcile"))["unfinished"] == []
 
 
 @pytest.mark.long

@@ -148,7 +148,7 @@ def test_the_steps_of_an_open_run_outlast_the_retention(new_service: NewService,
             await other.result()
             await sleeps(service, id)
             while await service.describe("ended//0") is not None:
-                await service._clear_stores(0, removes=True)
+                await service._workflows.internals.remove_finished(0)
             assert await service.describe(f"{id}//0") is not None
             await run.send("payment", 90)
             assert await run.result() == "LAMP for 90"

@@ -123,13 +123,20 @@ impl CoordinationRequest {
     /// The tombstone with that id.
     pub fn to_tombstone(&self, at: Timestamp) -> Option<Self> {
         let inbox = StoreName::new(WORKFLOWS_STORE).ok().filter(|_| self.is_workflow_run());
-        Some(Self {
-            id: self.tombstone_id(at)?,
+        let stores = inbox.iter().chain(&self.stores).take(1).cloned().collect();
+        Some(self.emptied(self.tombstone_id(at)?, stores))
+    }
+
+    /// A transaction with this id and these stores, and none of this request's content.
+    #[must_use]
+    pub fn emptied(&self, id: CoordinationId, stores: Vec<StoreName>) -> Self {
+        Self {
+            id,
             kind: CoordinationType::TwoPhaseCommit,
-            stores: inbox.iter().chain(&self.stores).take(1).cloned().collect(),
+            stores,
             metadata: Value::Map(Vec::new()),
             consistency: ConsistencyLevel::Session,
             ..self.with_operations(Vec::new())
-        })
+        }
     }
 }

@@ -67,7 +67,6 @@ use crate::base::reply::{LOST, Lost, Reply};
 use crate::db::DbError;
 use crate::db::decision_table::DecisionTable;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
-use crate::model::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY};
 use crate::model::outcome::{Decision, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::Record;
@@ -523,10 +522,6 @@ pub type JournalReply<T> = Reply<Result<T, JournalError>>;
 pub enum Removable {
     /// All finished coordinations.
     All,
-    /// Only coordinations without steps that are not part of a run. Stores remember the steps of
-    /// other coordinations until they are asked to forget them, and would mistake a new
-    /// coordination with the same id for the old one.
-    WithoutSteps,
     /// Only coordinations with these ids.
     WithIds(Arc<[CoordinationId]>),
     /// Removes no coordinations. Instead, erases the data and metadata of the events at these
@@ -542,19 +537,11 @@ impl Removable {
         matches!(self, Self::WithIds(ids) if ids.is_empty())
     }
 
-    /// The SQL condition on rows of `coordination_transactions`. Must agree with
-    /// [`removal::needs_clearing`].
+    /// The SQL condition on rows of `coordination_transactions`.
     #[doc(hidden)]
     pub fn condition(&self) -> Cow<'static, str> {
         match self {
             Self::All => "true".into(),
-            Self::WithoutSteps => format!(
-                "coordination_type IN ('two_phase_commit', 'event_sourcing') \
-                 AND CAST(metadata AS TEXT) NOT LIKE '%\"{RUN_KEY}\":%' \
-                 AND CAST(metadata AS TEXT) NOT LIKE '%\"{ORIGINAL_KEY}\":%' \
-                 AND CAST(metadata AS TEXT) NOT LIKE '%\"{ERASURE_NOTE_KEY}\":%'"
-            )
-            .into(),
             Self::EventData(_) => "false".into(),
             Self::WithIds(ids) if ids.is_empty() => "false".into(),
             Self::WithIds(ids) => {
@@ -677,7 +664,8 @@ pub trait Journal: Send + Sync {
     }
 
     /// Durably applies a change to the notes (`protocol::rewind`), and then reads those whose keys
-    /// start with `prefix`.
+    /// start with `prefix`. Those of `protocol::retention_schedule` are kept even without
+    /// [`Journal::has_notes`].
     fn notes(&self, _change: NoteChange, _prefix: &'static str, reply: JournalReply<NoteList>) {
         reply.send(Ok(Vec::new()));
     }

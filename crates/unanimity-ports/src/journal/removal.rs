@@ -88,8 +88,9 @@ pub(super) async fn parts_of(
 }
 
 /// One removal. It must be given every part no later than the whole.
-#[derive(Default)]
 pub struct Removal {
+    /// The most coordinations that are removed per request.
+    batch: usize,
     /// The coordinations that have a part that stays.
     held: HashSet<CoordinationId>,
     /// The links that are removed with their originals, by original.
@@ -97,6 +98,11 @@ pub struct Removal {
 }
 
 impl Removal {
+    /// Begins a removal that takes at most this many coordinations per request.
+    pub fn in_batches_of(batch: usize) -> Self {
+        Self { batch: batch.max(1), held: HashSet::new(), links: HashMap::new() }
+    }
+
     /// Notes that a coordination stays, and therefore also the one that it is a part of.
     pub fn keep(&mut self, request: &CoordinationRequest) {
         self.held.extend(whole_of(request));
@@ -120,7 +126,7 @@ impl Removal {
                 // Ids that were used again can form a cycle.
                 leaves = std::mem::take(&mut requests);
             }
-            for some in leaves.chunks(IDS_PER_REQUEST) {
+            for some in leaves.chunks(self.batch) {
                 removed += self.remove_leaves(journal, some, age).await?;
                 failpoint::hit("removal", "removed");
             }

@@ -542,6 +542,12 @@ pub trait Participant: Send + Sync {
         reply.send(Ok(()));
     }
 
+    /// Whether it may take a new two-phase commit for an earlier one with the same id, unless
+    /// [`Participant::clear`] was called.
+    fn must_be_cleared(&self) -> bool {
+        false
+    }
+
     /// Whether the store implements [`Participant::raise_token_floor`]. If so, its prepares get an
     /// additional fence for the floor.
     fn has_token_floor(&self) -> bool {

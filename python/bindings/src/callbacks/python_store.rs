@@ -355,6 +355,10 @@ impl Participant for PythonStore {
         clean_up(method, make, reply);
     }
 
+    fn must_be_cleared(&self) -> bool {
+        self.forget.is_some() || self.clear_native.is_some()
+    }
+
     fn has_token_floor(&self) -> bool {
         self.raise_floor.is_some()
     }

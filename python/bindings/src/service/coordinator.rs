@@ -33,7 +33,6 @@ use crate::observe::metric_values::{self, Sources};
 use crate::observe::traces::Tracer;
 use crate::observe::{alert_inputs, traces};
 use crate::once::intern;
-use crate::service::reader::removable;
 use crate::service::start::{self, StartArguments};
 use crate::service::streams::Streams;
 use crate::service::{explain, whole_reads};
@@ -48,6 +47,7 @@ use crate::values::request::{Unreadable, request_parts};
 use crate::values::rows::Rows;
 use crate::workflows::Runs;
 use crate::{errors, locks};
+use unanimity::journal::Removable;
 
 /// A store's name, and the method that commits its enlisted transaction.
 type Decider = (String, Py<PyAny>);
@@ -407,18 +407,17 @@ impl Coordinator {
         self.engine.ask(py, future, make, |engine, reply| engine.recover(reply))
     }
 
-    /// Asks the stores to forget coordinations that finished more than `age` seconds ago. If
-    /// `removes` is set, also removes them from the journal. The result is the number removed.
-    #[pyo3(signature = (age, future, removes = false))]
-    fn clear_stores(
+    /// Removes the coordinations that finished more than `age` seconds ago from the stores and the
+    /// journal. The result is their number.
+    fn remove_old(
         &self,
         py: Python<'_>,
         age: f64,
+        batch: usize,
         future: Py<PyAny>,
-        removes: bool,
     ) -> PyResult<()> {
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        self.engine.ask(py, future, plain, |engine, reply| engine.clear_stores(age, removes, reply))
+        self.engine.ask(py, future, plain, |engine, reply| engine.remove_old(age, batch, reply))
     }
 
     fn resolve(
@@ -600,13 +599,14 @@ impl Coordinator {
         self.engine.ask(py, future, make, |engine, reply| engine.history(filter, reply))
     }
 
-    /// Removes finished coordinations with their parts. Completes the future with their number, and
-    /// the ids that remain.
+    /// Removes finished coordinations with their parts. Completes the future with their number,
+    /// the ids that remain, and the removed ids that stay in use.
     fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let make = |py: Python<'_>, done: (u64, Vec<CoordinationId>)| {
-            let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
-            Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
+        let make = |py: Python<'_>, done: unanimity::engine::Removed| {
+            let texts = |ids: &[CoordinationId]| ids.iter().map(ToString::to_string).collect();
+            let (kept, reserved): (Vec<_>, Vec<_>) = (texts(&done.kept), texts(&done.reserved));
+            Ok((done.count, kept, reserved).into_pyobject(py)?.into_any().unbind())
         };
         self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, reply))
     }
@@ -621,12 +621,11 @@ impl Coordinator {
         self.engine.ask(py, future, none, |engine, reply| engine.purge(reply))
     }
 
-    /// Counts the coordinations that finished more than `age` seconds ago. Unless `all` is set,
-    /// counts only those without steps.
-    fn count_ended(&self, py: Python<'_>, age: f64, all: bool, future: Py<PyAny>) -> PyResult<()> {
+    /// Counts the coordinations that finished more than `age` seconds ago.
+    fn count_ended(&self, py: Python<'_>, age: f64, future: Py<PyAny>) -> PyResult<()> {
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
         self.engine
-            .ask(py, future, plain, |engine, reply| engine.count_ended(age, removable(all), reply))
+            .ask(py, future, plain, |engine, reply| engine.count_ended(age, Removable::All, reply))
     }
 
     /// Erases the data of the events at these positions, and completes the future with the number

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use unanimity::base::clock::now;
 use unanimity::base::reply::Reply;
 use unanimity::engine::ProjectionStatus;
 use unanimity::engine::locks::held_locks::held_locks;
@@ -99,11 +98,6 @@ impl JournalReader {
 /// Converts a duration that the command line has already validated. An invalid one becomes 0.
 fn seconds(age: f64) -> Duration {
     Duration::try_from_secs_f64(age).unwrap_or_default()
-}
-
-/// Which coordinations `gc` removes: all of them, or only those without steps.
-pub(crate) fn removable(all: bool) -> Removable {
-    if all { Removable::All } else { Removable::WithoutSteps }
 }
 
 #[pymethods]
@@ -359,22 +353,15 @@ impl JournalReader {
         Ok(age.map(|it| it.as_secs_f64()))
     }
 
-    /// The number of coordinations that finished more than `age` seconds ago. Unless `all` is set,
-    /// counts only those whose steps no store remembers.
-    fn count_ended(&self, py: Python<'_>, age: f64, all: bool) -> PyResult<u64> {
-        wait_for(py, |reply| self.journal.count_ended(seconds(age), removable(all), reply))
+    /// The number of coordinations that finished more than `age` seconds ago.
+    fn count_ended(&self, py: Python<'_>, age: f64) -> PyResult<u64> {
+        wait_for(py, |reply| self.journal.count_ended(seconds(age), Removable::All, reply))
     }
 
-    /// Removes up to `at_most` of those coordinations, and returns the number removed.
-    fn remove_ended(&self, py: Python<'_>, age: f64, at_most: u64, all: bool) -> PyResult<u64> {
-        let journal = self.for_change(py)?;
-        // No store is cleared. The second note covers the time that the first one takes.
-        let free = || errors::detached(py, || report::free(&**journal, now() - seconds(age)));
-        free()?;
-        let removed = wait_for(py, |reply| {
-            journal.retain_some(seconds(age), removable(all), at_most, reply);
-        })?;
-        free().map(|()| removed)
+    /// The stores that need not be cleared before a transaction is removed.
+    fn self_clearing_stores(&self, py: Python<'_>) -> PyResult<Vec<String>> {
+        let read = |reply| unanimity::engine::known::self_clearing_stores(&*self.journal, reply);
+        Ok(wait_for(py, read)?.iter().map(ToString::to_string).collect())
     }
 
     /// The journal's unacknowledged losses, and what is held because of them, as JSON.

@@ -293,16 +293,19 @@ class JournalErasure:
 
     async def remove_coordinations(self, ids: Iterable[str]) -> tuple[int, list[str]]:
         """Remove coordinations with their parts. Returns their number, and the ids that remain."""
-        removed, kept = 0, list(ids)
+        removed, kept, named = 0, list(ids), list[str]()
         wholes = {it.id for it in self.traces if it.whole or it.is_run}
         for attempt in range(_ATTEMPTS_MAX if kept else 0):
             # A transaction stays until its end is recorded and its locks are released.
             await asyncio.sleep(_POLL_SECONDS * attempt)
-            more, kept = await Internals(self._service).call_engine(Coordinator.remove, kept)
+            done = await Internals(self._service).call_engine(Coordinator.remove, kept)
+            more, kept, reserved = done
             removed += more
+            # Only the id of these is left, which may itself name the person.
+            named += filter(self._person.mention_in, reserved)
             if wholes.issuperset(kept):
                 break
-        return removed, kept
+        return removed, kept + named
 
     def _report_kept(self, receipt: Erasure, kept: list[Trace], still_open: list[Trace]) -> None:
         known = {*self._service.stores, INBOX_STORE}

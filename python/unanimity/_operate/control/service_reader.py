@@ -241,9 +241,9 @@ class ServiceReader:
         """Return the journal's retention in seconds, or None if it has no limit."""
         return self._call_coordinator(Coordinator.retention)
 
-    def count_ended(self, age: float, all: bool) -> int:
-        """Count coordinations finished over `age` seconds ago; those with steps only if `all`."""
-        return self._call_coordinator(Coordinator.count_ended, age, all)
+    def count_ended(self, age: float) -> int:
+        """Count coordinations finished over `age` seconds ago."""
+        return self._call_coordinator(Coordinator.count_ended, age)
 
     def losses(self, with_commits: bool) -> str:
         """Describe the journal's unacknowledged losses as JSON, always without their commits."""

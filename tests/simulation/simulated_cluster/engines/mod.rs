@@ -17,6 +17,7 @@ mod log;
 mod network;
 mod process;
 mod protocols;
+mod retention_test;
 mod schedule;
 mod scripts_test;
 mod seeds_test;

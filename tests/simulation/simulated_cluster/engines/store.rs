@@ -15,7 +15,8 @@ use crate::model::request::CoordinationType;
 use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::value::Value;
 use crate::participants::{
-    Abilities, DeliveryCall, ExecuteCall, MemoryStore, Participant, ParticipantError, PrepareCall,
+    Abilities, DeliveryCall, EndedCoordination, ExecuteCall, MemoryStore, Participant,
+    ParticipantError, PrepareCall,
 };
 
 use super::log::Cluster;
@@ -249,6 +250,21 @@ impl Participant for Connection {
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
         let if_down = Err(ParticipantError::new("it is down").away());
         self.send(("list".to_owned(), false), (reply, if_down), |it, _| Ok(it.prepared()));
+    }
+
+    fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
+        let if_down = Err(ParticipantError::new("it is down").away());
+        let what = (format!("clear {}", ended.len()), self.server.network.chance(30));
+        self.send(what, (reply, if_down), |server, _| {
+            let is_open = |it: &&EndedCoordination| {
+                let leader = server.cluster.leader();
+                leader.replica.coordination(&it.id).is_some_and(|it| it.ended_at().is_none())
+            };
+            if let Some(open) = ended.iter().find(is_open) {
+                server.network.fail(format!("a store has forgotten the open {}", open.id));
+            }
+            at_once(|reply| server.store.clear(ended, reply))
+        });
     }
 
     fn forget(&self, ids: Vec<CoordinationId>) {

@@ -144,7 +144,7 @@ pub enum Command {
         /// Each id, with the `begin` that the decision's evidence must have.
         decisions: Vec<(CoordinationId, String)>,
     },
-    /// Replaces one of the notes in which services keep the schedule of retention. Returns
+    /// Replaces one of the notes of retention, or deletes it if the text is empty. Returns
     /// [`Answer::Done`]. Requires [`Rules::RETENTION`].
     Note {
         /// The note's key.

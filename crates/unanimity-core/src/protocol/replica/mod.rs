@@ -230,7 +230,11 @@ impl Replica {
                 Answer::Count(self.ledger.forget_decisions(point, decisions))
             }
             Command::Note { key, text } => {
-                self.notes.insert(key.clone(), text.clone());
+                if text.is_empty() {
+                    self.notes.remove(key);
+                } else {
+                    self.notes.insert(key.clone(), text.clone());
+                }
                 Answer::Done
             }
             Command::Upgrade { rules } => {
@@ -479,6 +483,12 @@ impl Replica {
     /// The text of a note.
     pub fn note(&self, key: &str) -> Option<&str> {
         self.notes.get(key).map(String::as_str)
+    }
+
+    /// The notes whose keys start with `prefix`.
+    pub fn notes(&self, prefix: &str) -> Vec<(String, String)> {
+        let chosen = self.notes.iter().filter(|(key, _)| key.starts_with(prefix));
+        chosen.map(|(key, text)| (key.clone(), text.clone())).collect()
     }
 
     /// The processes that have a session.

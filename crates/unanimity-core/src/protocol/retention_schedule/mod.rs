@@ -13,6 +13,7 @@
 //! interval needs no note. Two processes may overwrite each other's note, which at worst repeats a
 //! round.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,10 @@ pub const AGE_KEY: &str = "known retention";
 /// The key under which version 0.5.0 noted that an age above the default was configured, without
 /// saying which. A restore keeps it.
 pub const UNSTATED_AGE_KEY: &str = "retention longer";
+/// The start of the keys of the notes with which a round claims a store.
+pub const CLAIM_PREFIX: &str = "retention claim ";
+/// The start of the keys of [`clearing_note`].
+pub const CLEARING_PREFIX: &str = "known clearing ";
 /// How long finished coordinations are kept by default.
 pub const DEFAULT_AGE: Duration = Duration::from_secs(30 * 86_400);
 
@@ -127,6 +132,18 @@ pub fn age_of_journal(stated: Option<&str>, unstated: Option<&str>) -> Option<Du
     }
     let Some(stated) = stated else { return Some(DEFAULT_AGE) };
     stated.parse().ok().map(|micros| Duration::from_micros(micros).max(DEFAULT_AGE))
+}
+
+/// The note that says whether a store remembers the ids of transactions until it is cleared.
+pub fn clearing_note(store: &StoreName, must_be_cleared: bool) -> (String, String) {
+    let need = if must_be_cleared { "required" } else { "optional" };
+    (format!("{CLEARING_PREFIX}{need} {store}"), store.to_string())
+}
+
+/// The stores that are noted as not having to be cleared, and never as the opposite.
+pub fn self_clearing(notes: &[(String, String)]) -> BTreeSet<StoreName> {
+    let stores = notes.iter().filter_map(|(_, store)| StoreName::new(store).ok());
+    stores.filter(|store| !notes.contains(&clearing_note(store, true))).collect()
 }
 
 #[cfg(test)]

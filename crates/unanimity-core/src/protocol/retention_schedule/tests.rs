@@ -81,3 +81,17 @@ fn the_age_of_a_journal_is_the_last_configured_one_and_at_least_the_default() {
     assert_eq!(age_of_journal(None, None), Some(DEFAULT_AGE));
     assert_eq!(age_of_journal(Some("1"), Some("3600000000")), None);
 }
+
+#[test]
+fn a_store_clears_itself_only_if_every_service_has_noted_that() {
+    let notes = [
+        ("known clearing optional my rows", "my rows"),
+        ("known clearing optional facts", "facts"),
+        ("known clearing required facts", "facts"),
+        ("known clearing required mail", "mail"),
+    ];
+    let notes = notes.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let rows = StoreName::new("my rows").unwrap();
+    assert_eq!(clearing_note(&rows, false), notes[0]);
+    assert_eq!(self_clearing(&notes), [rows].into());
+}

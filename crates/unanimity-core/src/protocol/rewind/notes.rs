@@ -47,6 +47,8 @@ pub struct Notes {
     pub held: BTreeMap<CoordinationId, BTreeSet<StoreName>>,
     /// The operator's decisions about those.
     pub resolved: BTreeMap<CoordinationId, Decision>,
+    /// The work that a service was running when the journal lost its begin, with its stores.
+    pub unfinished: BTreeMap<CoordinationId, Vec<StoreName>>,
 }
 
 fn key(kind: &str, subject: impl std::fmt::Display) -> String {
@@ -94,9 +96,18 @@ impl NoteChange {
         self.with(key("loss", at.0), reason)
     }
 
+    /// Adds work to [`Notes::unfinished`].
+    #[must_use]
+    pub fn unfinished(self, id: &CoordinationId, stores: &[StoreName]) -> Self {
+        self.with(key("unfinished", id), serde_json::json!(stores).to_string())
+    }
+
     /// Acknowledges the losses that were detected by this time.
     #[must_use]
-    pub fn acknowledged(self, notes: &Notes, through: Timestamp) -> Self {
+    pub fn acknowledged(mut self, notes: &Notes, through: Timestamp) -> Self {
+        if notes.losses.iter().all(|it| it.at <= through) {
+            self.delete.extend(notes.unfinished.keys().map(|id| key("unfinished", id)));
+        }
         self.replacing("acknowledged", notes.acknowledged, through)
     }
 
@@ -175,6 +186,10 @@ impl Notes {
                 let (id, store): (CoordinationId, StoreName) =
                     serde_json::from_str(subject).ok()?;
                 self.held.entry(id).or_default().insert(store);
+            }
+            "unfinished" => {
+                let stores = serde_json::from_str(value).ok()?;
+                self.unfinished.insert(CoordinationId::new(subject).ok()?, stores);
             }
             "resolved" => {
                 self.resolved.insert(CoordinationId::new(subject).ok()?, Decision::parse(value)?);

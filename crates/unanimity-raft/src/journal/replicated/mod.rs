@@ -49,6 +49,7 @@ use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Command, Coordination, Replica};
+use crate::protocol::retention_schedule::{CLAIM_PREFIX, CLEARING_PREFIX};
 
 /// The schema version of this journal's state.
 const SCHEMA: u32 = 1;
@@ -432,6 +433,34 @@ impl Journal for ReplicatedJournal {
         });
     }
 
+    fn notes(
+        &self,
+        change: super::NoteChange,
+        prefix: &'static str,
+        reply: JournalReply<super::NoteList>,
+    ) {
+        if ![CLAIM_PREFIX, CLEARING_PREFIX].contains(&prefix) {
+            return reply.send(Ok(Vec::new()));
+        }
+        let log = Arc::clone(&self.inner.log);
+        let read = move || {
+            let mut notes = Vec::new();
+            log.read_local(&mut |replica| notes = replica.notes(prefix));
+            notes
+        };
+        match (change.is_empty(), prefix) {
+            // A service can start without a majority.
+            (true, CLEARING_PREFIX) => reply.send(Ok(read())),
+            (true, _) => self.query(reply, move |replica| replica.notes(prefix)),
+            (false, _) => {
+                let deleted = change.delete.into_iter().map(|key| (key, String::new()));
+                let notes =
+                    deleted.chain(change.put).map(|(key, text)| Command::Note { key, text });
+                self.inner.request(notes.collect(), reply, move |_| Ok(read()));
+            }
+        }
+    }
+
     fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
         let mut note = None;
         self.inner.log.read_local(&mut |replica| note = replica.note(&key).map(str::to_owned));
@@ -452,7 +481,6 @@ impl Journal for ReplicatedJournal {
         at_most: u64,
         reply: JournalReply<u64>,
     ) {
-        let unavailable = |reason: &str| Err(JournalError::unavailable("the cluster", reason));
         match removable {
             Removable::All => self.remove_oldest(now() - age, at_most, reply),
             Removable::WithIds(ids) => {
@@ -462,11 +490,6 @@ impl Journal for ReplicatedJournal {
             Removable::EventData(positions) => {
                 streams::remove_data(&self.inner, positions.to_vec(), reply);
             }
-            // Only the CLI requests this, and it never opens a cluster.
-            Removable::WithoutSteps => reply.send(unavailable(
-                "only the cluster's services can remove old coordinations, because their records \
-                 in the stores must be removed too",
-            )),
         }
     }
 
@@ -477,7 +500,6 @@ impl Journal for ReplicatedJournal {
             is_old
                 && match &removable {
                     Removable::All => true,
-                    Removable::WithoutSteps => !super::removal::needs_clearing(&stored.request),
                     Removable::WithIds(ids) => ids.contains(&stored.request.id),
                     Removable::EventData(_) => false,
                 }

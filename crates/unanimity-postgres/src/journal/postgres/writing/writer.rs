@@ -472,7 +472,13 @@ impl<'a> Writer<'a> {
         let mut begun = HashSet::new();
         for pending in batch {
             if matches!(pending.append.record, Record::Begin { .. }) {
-                begun.insert(&pending.append.id);
+                let id = &pending.append.id;
+                begun.insert(id);
+                // A rejection writes nothing, so no conflict would reveal that another process has
+                // taken the cached coordination over, or removed it.
+                if self.view.contains_key(id) && !tails::is_queue(id) {
+                    self.stale.insert(id.clone());
+                }
             }
             for id in ids_of(&pending.append) {
                 let is_missing = !self.view.contains_key(&id) && !begun.contains(&id);
