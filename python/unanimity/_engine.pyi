@@ -24,6 +24,7 @@ __all__ = [
     "HISTORY_KEY",
     "POSTGRES_BARRIER",
     "FLOOR_PREFIX",
+    "COMPATIBLE_MODES",
     "ORIGIN_KEY",
     "READ_LOCKS_KEY",
     "TICKET_PREFIX",
@@ -170,6 +171,7 @@ READ_LOCKS_KEY: str
 ORIGIN_KEY: str
 TICKET_PREFIX: str
 FLOOR_PREFIX: str
+COMPATIBLE_MODES: dict[str, list[str]]
 REFERENCES_KEY: str
 RESULT_KEY: str
 RUN_KEY: str
@@ -1092,7 +1094,7 @@ class Coordinator:
     def preview(self, id: str, outcome: str) -> list[str] | None: ...
     # The unresponsive stores: the name, the start of the outage in microseconds, the latest error,
     # and the number of this process's coordinations that are waiting for the store.
-    def outages(self) -> list[tuple[str, int, str, int, str | None]]: ...
+    def outages(self) -> list[tuple[str, int, str, int, tuple[str, str, str] | None]]: ...
     def revoke(self, tickets: list[str], future: Future[None]) -> None: ...
     def services(self, future: Future[list[tuple[str, str]]]) -> None: ...
     def lock_owner(self) -> str: ...

@@ -21,6 +21,7 @@ import time
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from ._base.timeouts import delays
 from ._engine import without_secrets
 from ._exceptions import ConfigError, StoreError
 from ._runtime.threads import Threads
@@ -187,9 +188,9 @@ class HttpStore(IStorageStore):
             encoded = to_wire(body)
         except ValueError as error:
             return self._rejection(method, f"the operations cannot be sent as JSON: {error}")
-        key, pause, error_text = (
+        key, pauses, error_text = (
             key_of(method, body),
-            _BACKOFF_SECONDS,
+            delays(_BACKOFF_SECONDS, _BACKOFF_SECONDS_MAX),
             ("timed out before the request was sent"),
         )
         while (remaining := deadline - time.monotonic()) > 0:
@@ -207,10 +208,9 @@ class HttpStore(IStorageStore):
                 if status not in _RETRIED:
                     break
             remaining = deadline - time.monotonic()
-            if remaining <= pause:
+            if remaining <= (pause := next(pauses)):
                 break
             time.sleep(pause)
-            pause = min(2 * pause, _BACKOFF_SECONDS_MAX)
         raise StoreError(
             f"the outcome of {method} in the store '{self.store_name}' at {self._url} is not "
             f"known: {error_text}",

@@ -165,6 +165,7 @@ mod _engine {
         module.add("REFERENCES_KEY", notes::REFERENCES_KEY)?;
         module.add("RESULT_KEY", notes::RESULT_KEY)?;
         module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;
+        module.add("COMPATIBLE_MODES", crate::locks::compatible_modes())?;
         module.add("ORIGIN_KEY", lock_block::ORIGIN_KEY)?;
         module.add("TICKET_PREFIX", lock_block::TICKET_PREFIX)?;
         module.add("FLOOR_PREFIX", token_floor::FLOOR_PREFIX)?;

@@ -1,4 +1,4 @@
-"""Timeouts that never lose a cancellation.
+"""Timeouts that never lose a cancellation, and the delays between attempts.
 
 Before Python 3.12, `asyncio.wait_for` ignores a cancellation that arrives just as the work
 finishes. A cancelled task that calls it in a loop then runs forever.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from inspect import isawaitable
 from typing import Any, TypeVar
 
@@ -16,6 +16,14 @@ from .log import logger
 
 _LOG = logger("unanimity")
 _Result = TypeVar("_Result")
+
+
+def delays(first_seconds: float, longest_seconds: float) -> Iterator[float]:
+    """Yield delays that double up to a limit, without end."""
+    seconds = first_seconds
+    while True:
+        yield seconds
+        seconds = min(2 * seconds, longest_seconds)
 
 
 async def with_timeout(work: Awaitable[_Result], seconds: float | None) -> _Result:

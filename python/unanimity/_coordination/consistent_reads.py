@@ -19,6 +19,7 @@ from .. import _engine
 from .._backends.locks.held import HeldLocks, acquire_locks
 from .._base.arguments import checked_seconds
 from .._base.formatting import normalized_level
+from .._base.timeouts import delays
 from .._exceptions import InvalidRequest, LockError, LockTimeout, StoreError
 from .._stores.names import checked_key, name_in
 from .._stores.sql.row_reads import pinned
@@ -131,11 +132,10 @@ class Reading:
             self._check_deadline(found)
             return False
         # Another attempt would fail too until the commit has been delivered.
-        pause, (id, _, is_over) = _POLL_SECONDS[0], found
+        pauses, (id, _, is_over) = delays(*_POLL_SECONDS), found
         while not is_over:
             self._check_deadline(found)
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _POLL_SECONDS[1])
+            await asyncio.sleep(next(pauses))
             await self.begin()
             again = await self._check(named)
             if not again or again[0] != id:

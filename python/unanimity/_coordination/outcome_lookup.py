@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.journal_address import shown_journal
 from .._base.log import warn_user
+from .._base.timeouts import delays
 from .._base.workflow_names import RUN_KEY
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
@@ -162,7 +163,7 @@ async def status_for_caller(
 
 
 async def _wait_for_first_attempt(service: ServiceCore, coordination_id: str) -> CoordinationResult:
-    pause = _POLL_SECONDS[0]
+    pauses = delays(*_POLL_SECONDS)
     while True:
         try:
             return await service._end_of(coordination_id)
@@ -174,8 +175,7 @@ async def _wait_for_first_attempt(service: ServiceCore, coordination_id: str) ->
                 if await service._status_of(coordination_id) is None:
                     raise
                 continue
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, _POLL_SECONDS[1])
+        await asyncio.sleep(next(pauses))
 
 
 async def _is_in_outbox(service: ServiceCore, coordination_id: str) -> bool:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from .._base.contexts import contextmanager
 from .._base.formatting import normalized_level
+from .._base.timeouts import delays
 from .._engine import Streams
 from .._exceptions import UnanimityError
 from .._runtime.attempt import CURRENT, HOLDS_UP_PROJECTION, ProjectionCall, held_up_projections
@@ -121,15 +122,14 @@ class ProjectionWaits:
         self, service: ServiceCore, wait: _Wait, result: CoordinationResult
     ) -> CoordinationResult:
         """Remove each store from the wait once it has the events, or cannot apply them now."""
-        pause, behind = _POLL_SECONDS[0], set(result.participating_stores)
+        pauses, behind = delays(*_POLL_SECONDS), set(result.participating_stores)
         # The events are stored, so no error may make the caller repeat the request.
         with suppress(UnanimityError):
             through: int = await service._call_coordinator(Streams.last_position)
             end = asyncio.ensure_future(service._end_of(result.coordination_id))
             try:
                 while (wait.stores or not behind) and not end.done():
-                    await asyncio.wait([end], timeout=pause)
-                    pause = min(2 * pause, _POLL_SECONDS[1])
+                    await asyncio.wait([end], timeout=next(pauses))
                     for it in [] if end.done() else await service.projections():
                         if it.position >= through:
                             behind.discard(it.store_name)

@@ -21,6 +21,7 @@ from pathlib import Path
 from time import monotonic
 
 from .._base.log import logger
+from .._base.timeouts import delays
 from .loading import split_name
 from .output import UsageError
 from .worker_probes import serve_probes
@@ -43,7 +44,8 @@ class _Child:
         self.process: subprocess.Popen[bytes] | None = None
         self.port: int | None = None
         """Where the process serves its probes, once it does."""
-        self.start_at = self._started_at = self._delay = 0.0
+        self.start_at = self._started_at = 0.0
+        self._delays = delays(*_RESTART_SECONDS)
         self._channel: socket.socket | None = None
 
     def start(self, selector: selectors.BaseSelector) -> None:
@@ -82,10 +84,11 @@ class _Child:
         """Return the exit code of a process that has just exited, and plan its successor."""
         code = None if self.process is None else self.process.poll()
         if code is not None:
-            first, longest = _RESTART_SECONDS
-            is_early = monotonic() - self._started_at < longest
-            self._delay = min(max(2 * self._delay, first), longest) if is_early else 0.0
-            self.process, self.port, self.start_at = None, None, monotonic() + self._delay
+            if monotonic() - self._started_at < _RESTART_SECONDS[1]:
+                delay = next(self._delays)
+            else:
+                delay, self._delays = 0.0, delays(*_RESTART_SECONDS)
+            self.process, self.port, self.start_at = None, None, monotonic() + delay
             self._close_channel(selector)
         return code
 
@@ -96,7 +99,7 @@ class _Child:
     def reload(self) -> None:
         """Replace the process as soon as it has drained."""
         self.signal(signal.SIGTERM)
-        self.start_at = self._delay = 0.0
+        self.start_at, self._delays = 0.0, delays(*_RESTART_SECONDS)
 
 
 class _Supervisor:

@@ -23,6 +23,7 @@ use crate::model::time::Timestamp;
 use crate::model::workflow::history::StoreIdentities;
 use crate::participants::SUBCLASS_IDENTITY;
 
+use super::outages::Replaced;
 use super::outbox;
 use crate::engine::core::Core;
 use crate::engine::error::EngineError;
@@ -146,45 +147,46 @@ impl Core {
     /// Explains why a store cannot be the one that an earlier process's coordination used, or
     /// returns `None` if it may be. A store without an identity is judged by the others.
     pub(crate) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
-        self.own_mismatch(entry, &self.replaced_store(entry, store)?)
+        self.replaced_store(entry, store).map(|it| it.to_string())
     }
 
     /// The store that [`Self::store_mismatch`] is about.
-    pub(crate) fn replaced_store(&self, entry: &Entry, store: &StoreName) -> Option<StoreName> {
+    pub(crate) fn replaced_store(&self, entry: &Entry, store: &StoreName) -> Option<Replaced> {
         if !entry.locks.is_resumed {
             return None;
         }
         if self.identity_of(store).is_some_and(|at| at != SUBCLASS_IDENTITY) {
-            return self.own_mismatch(entry, store).map(|_| store.clone());
+            return self.own_mismatch(entry, store);
         }
         let stores = &entry.machine.request().stores;
         let mut identified = stores.iter().filter(|_| !entry.store_identities.is_empty());
-        identified.find(|other| self.own_mismatch(entry, other).is_some()).cloned()
+        identified.find_map(|other| self.own_mismatch(entry, other))
     }
 
-    fn own_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
+    fn own_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<Replaced> {
         let created_at = self.identity_of(store)?;
         let position = entry.machine.request().stores.iter().position(|it| it == store)?;
         let is_newer = created_at > entry.machine.began_at();
         let evidence = match entry.store_identities.get(position).copied().flatten() {
             Some(recorded) if recorded == created_at => return None,
             Some(recorded) if recorded == SUBCLASS_IDENTITY || created_at == SUBCLASS_IDENTITY => {
-                return Some(format!(
-                    "store '{store}' was switched between a built-in class and a subclass after \
-                     this coordination started, and neither sees the transactions of the other; \
-                     run the service with the previous class until the coordination has finished"
-                ));
+                let cause = "was switched between a built-in class and a subclass after this \
+                    coordination started, and neither sees the transactions of the other";
+                let remedy =
+                    "run the service with the previous class until the coordination has finished";
+                return Some(Replaced { store: store.clone(), cause: cause.to_owned(), remedy });
             }
             _ if is_newer => "after this coordination started".to_owned(),
             Some(recorded) => format!("not at {recorded}"),
             None => return None,
         };
-        Some(format!(
-            "store '{store}' was created at {created_at}, {evidence}, so the coordination used a \
-             different store; if the store's path or address is wrong, correct it and restart the \
-             service; if the coordination belongs to another service, start that one; if the old \
-             store is lost, resolve the coordination"
-        ))
+        let cause = format!(
+            "was created at {created_at}, {evidence}, so the coordination used a different store"
+        );
+        let remedy = "if the store's path or address is wrong, correct it and restart the service; \
+            if the coordination belongs to another service, start that one; if the old store is \
+            lost, resolve the coordination";
+        Some(Replaced { store: store.clone(), cause, remedy })
     }
 
     /// Whether a resumed coordination changes none of the stores that this service can identify.
@@ -197,7 +199,7 @@ impl Core {
     pub(crate) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
         let request = entry.machine.request();
         let mut stores = request.stores.iter().filter(|_| entry.locks.is_resumed);
-        let mismatch = stores.find_map(|store| self.own_mismatch(entry, store));
+        let mismatch = stores.find_map(|store| Some(self.own_mismatch(entry, store)?.to_string()));
         mismatch.or_else(|| self.unreachable_hop(request))
     }
 }

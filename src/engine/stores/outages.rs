@@ -53,7 +53,19 @@ pub struct Outage {
     /// The number of this process's coordinations that are waiting for the store.
     pub waiting: usize,
     /// The replaced store because of which this one was not called, if that is the error.
-    pub replaced: Option<StoreName>,
+    pub replaced: Option<Replaced>,
+}
+
+/// A store that is not the one with which a coordination began.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("store '{store}' {cause}; {remedy}")]
+pub struct Replaced {
+    /// Its name.
+    pub store: StoreName,
+    /// What has happened to it.
+    pub cause: String,
+    /// What an operator can do.
+    pub remedy: &'static str,
 }
 
 /// The coordinations that are waiting for each store.
@@ -71,7 +83,7 @@ struct StoreWaiters {
     probed_at: Timestamp,
     outage: Option<OutagePeriod>,
     /// See [`Outage::replaced`].
-    replaced: Option<StoreName>,
+    replaced: Option<Replaced>,
 }
 
 /// A period during which a store has not responded to any call.

@@ -442,3 +442,13 @@ pub(crate) fn services(py: Python<'_>, entries: Vec<ServiceEntry>) -> PyResult<P
     let pairs = entries.into_iter().map(|entry| (entry.instance.to_string(), entry.record));
     Ok(pairs.collect::<Vec<_>>().into_pyobject(py)?.into_any().unbind())
 }
+
+/// The names of the lock modes with which each mode is compatible.
+pub(crate) fn compatible_modes() -> std::collections::BTreeMap<&'static str, Vec<&'static str>> {
+    use unanimity::model::lock::LockMode;
+    let row = |mode: LockMode| {
+        let others = LockMode::ALL.into_iter().filter(|other| mode.is_compatible_with(*other));
+        (mode.as_str(), others.map(LockMode::as_str).collect())
+    };
+    LockMode::ALL.into_iter().map(row).collect()
+}

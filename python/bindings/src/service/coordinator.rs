@@ -389,12 +389,13 @@ impl Coordinator {
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
-    /// the number of this process's coordinations that are waiting, and any replaced store.
+    /// the number of this process's coordinations that are waiting, and any replaced store with the
+    /// cause and the remedy.
     fn outages(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let engine = self.engine.get(py)?;
         let found: Vec<Outage> = wait_for(py, |reply| engine.outages(reply))?;
         let rows = found.into_iter().map(|it| {
-            let replaced = it.replaced.map(|store| store.to_string());
+            let replaced = it.replaced.map(|it| (it.store.to_string(), it.cause, it.remedy));
             (it.store.to_string(), it.since.0, it.message, it.waiting, replaced)
         });
         Ok(rows.collect::<Vec<_>>().into_pyobject(py)?.into_any().unbind())

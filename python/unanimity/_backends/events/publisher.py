@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from ..._base.ids import mint
 from ..._base.log import logger
 from ..._base.outages import is_closed, is_outage, is_timeout
-from ..._base.timeouts import awaited
+from ..._base.timeouts import awaited, delays
 from ..._exceptions import EventBusError
 from ..._runtime.bridge import in_step_thread
 from ..._runtime.exits import is_for_program
@@ -126,8 +126,9 @@ class Publisher:
 
     async def _deliver(self, first: _Waiting) -> None:
         """Retry the first event until it is published or dropped."""
-        since, pause = monotonic(), _PAUSE_SECONDS_MIN
+        since, pauses = monotonic(), delays(_PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX)
         while (error := await self._attempt(first)) is not None:
+            pause = next(pauses)
             if is_permanent(error) or is_closed(error):
                 return self._drop(first, error)
             seconds, count = _AFTER_OUTAGE if is_outage(error) else _AFTER_ERROR
@@ -137,7 +138,6 @@ class Publisher:
                     return None
                 since = monotonic()
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _PAUSE_SECONDS_MAX)
         return None
 
     async def _pass_rejected(self, count: int, may_be_down: bool) -> bool:

@@ -7,16 +7,17 @@ such an event is as durable as any parked one, and every such subscription of it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 
 from ..._base.log import logger
 from ..._base.outages import is_closed, is_outage
+from ..._base.timeouts import delays
 from ..._engine import SET_ASIDE
 from ..._exceptions import ConfigError, EventBusError
 from ..._runtime.attempt import UserCode
@@ -38,7 +39,9 @@ class _Retry:
     """An event that has met an outage."""
 
     due: float = 0.0
-    delay: float = _ROUND_SECONDS
+    pauses: Iterator[float] = field(
+        default_factory=lambda: delays(_ROUND_SECONDS, _DELAY_SECONDS_MAX)
+    )
     cost: float = _ROUND_SECONDS / 10
     """How long its last attempt has held up its stream."""
 
@@ -87,8 +90,7 @@ class Redriver:
         except Exception as error:
             if is_outage(error):
                 retry.cost = monotonic() - began
-                retry.due = monotonic() + retry.delay
-                retry.delay = min(2 * retry.delay, _DELAY_SECONDS_MAX)
+                retry.due = monotonic() + next(retry.pauses)
                 self._retries[id] = retry
             raise
 

@@ -14,7 +14,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from ..._base.log import logger
-from ..._base.timeouts import with_timeout
+from ..._base.timeouts import delays, with_timeout
 from ..._exceptions import LockTimeout
 from ..._runtime.cleanup import run_later
 
@@ -52,9 +52,9 @@ def retry_release(
     """Log the error of a release, and repeat it and the others until they succeed."""
     if not _is_final(error):
         _LOG.warning("failed to release %s: %s; retrying in the background", what, error)
-        _start_retries(what, [failed], _PAUSE_SECONDS[0])
+        _start_retries(what, [failed], pauses_first=True)
         if others:
-            _start_retries(what, others, 0)
+            _start_retries(what, others, pauses_first=False)
 
 
 def _is_final(error: Exception) -> bool:
@@ -83,9 +83,9 @@ class _Retry:
 _pending: dict[tuple[object, object], dict[_Retry, tuple[object, object]]] = {}
 
 
-def _start_retries(what: str, releases: Sequence[Release], pause: float) -> None:
+def _start_retries(what: str, releases: Sequence[Release], *, pauses_first: bool) -> None:
     retries = [_Retry(it) for it in releases]
-    task = run_later(_repeat(what, retries, pause))
+    task = run_later(_repeat(what, retries, pauses_first=pauses_first))
     for retry in retries:
         if isinstance(call := retry.release, partial) and len(call.args) == 2:
             lock_id, requester_id = call.args
@@ -100,11 +100,12 @@ def _forget(key: tuple[object, object], retry: _Retry, _: object) -> None:
         del _pending[key]
 
 
-async def _repeat(what: str, retries: list[_Retry], pause: float) -> None:
-    (shortest, longest), deadline = _PAUSE_SECONDS, monotonic() + _RETRY_SECONDS
+async def _repeat(what: str, retries: list[_Retry], *, pauses_first: bool) -> None:
+    pauses, deadline = delays(*_PAUSE_SECONDS), monotonic() + _RETRY_SECONDS
+    pause = next(pauses) if pauses_first else 0
     while retries := [it for it in retries if not it.is_over]:
         await asyncio.sleep(pause)
-        pause = min(max(2 * pause, shortest), longest)
+        pause = next(pauses)
         for retry in retries:
             try:
                 await retry.call()

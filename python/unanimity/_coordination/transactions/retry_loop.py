@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from time import monotonic
 from typing import TypeVar
 
+from ..._base.timeouts import delays
 from ..._exceptions import UnanimityError
 
 _Result = TypeVar("_Result")
@@ -34,12 +35,11 @@ class Backoff:
 
     def __init__(self, first_seconds: float, longest_seconds: float) -> None:
         """Start with the first pause."""
-        self._seconds, self._longest_seconds = first_seconds, longest_seconds
+        self._delays = delays(first_seconds, longest_seconds)
 
     async def sleep(self) -> None:
         """Wait for the next pause."""
-        await asyncio.sleep(self._seconds * random.uniform(0.5, 1))
-        self._seconds = min(2 * self._seconds, self._longest_seconds)
+        await asyncio.sleep(next(self._delays) * random.uniform(0.5, 1))
 
 
 class Conflicts:

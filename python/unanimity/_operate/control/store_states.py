@@ -93,9 +93,9 @@ def _state_of(row: dict[str, Any]) -> StoreState | None:
         since = utc_time_or_none(row["paused_at"])
         return StoreState(store, True, since, row["paused_by"], row["paused"])
     if (replaced := row.get("replaced")) is not None:
-        why, _, remedy = row["away_because"].removeprefix(f"store '{replaced}'").partition("; ")
+        name, cause, remedy = replaced
         since = utc_time_or_none(row["away_since"])
-        return StoreState(replaced, False, since, None, f"it{why}", remedy)
+        return StoreState(name, False, since, None, f"it {cause}", remedy)
     # One step that cannot reach its server says nothing about the other steps of its workflow.
     if row["away_since"] is not None and not workflows_in([store]):
         return StoreState(

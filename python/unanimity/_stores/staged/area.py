@@ -23,7 +23,7 @@ from ..._base.batches import batches, marks
 from ..._base.contexts import contextmanager
 from ..._base.ids import ID_CHARACTERS_MAX
 from ..._base.module_names import keep_module_name
-from ..._engine import FLOOR_PREFIX, values_from_json, values_to_json
+from ..._engine import COMPATIBLE_MODES, FLOOR_PREFIX, values_from_json, values_to_json
 
 _DAYS_KEPT = 30
 # A saga may wait a long time for an operator, and still needs the rows of its steps afterward.
@@ -55,15 +55,6 @@ _IDENTITY, _IDENTITY_OF = "unanimity.identity", "unanimity.identity/"
 # The row of `fences` that identifies the area itself.
 _NUMBER = "unanimity.area"
 _UNAPPLIED = "('prepared', 'committing')"
-
-# Gray's compatibility matrix of lock modes.
-_COMPATIBLE_MODES = {
-    "exclusive": (),
-    "shared": ("shared", "intent_shared"),
-    "intent_exclusive": ("intent_exclusive", "intent_shared"),
-    "intent_shared": ("shared", "intent_exclusive", "intent_shared"),
-}
-
 
 # The names under which a holder locks keys. New locks use the first name. Locks under the other
 # names belong to the same holder, but were created by another version.
@@ -346,7 +337,7 @@ class Staging(ABC):
         with self._transaction() as connection:
             select = "SELECT mode, token FROM fences WHERE resource = ?"
             for other, highest in connection.execute(select, (resource,)).fetchall():
-                if int(token) < highest and other not in _COMPATIBLE_MODES[mode]:
+                if int(token) < highest and other not in COMPATIBLE_MODES[mode]:
                     raise Fenced(
                         f"the lock on '{resource}' was lost: a later holder has the {other} "
                         f"token {highest}, but this transaction has the {mode} token {int(token)}"

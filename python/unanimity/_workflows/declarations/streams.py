@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..._base.arguments import checked_text
 from ..._base.module_names import keep_module_name
+from ..._base.timeouts import delays
 from ..._engine import CANCEL_TOPIC, CHECKPOINTS, RunHistory
 from ..._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from ..._values.recording import UnknownClass, WrongMessage, read_message
@@ -201,7 +202,8 @@ async def follow(
     """Yield the values of a stream after a position, until the run has finished."""
     if after is not None and (type(after) is not int or not 0 <= after <= _END):
         raise InvalidRequest(f"after must be the position of an item, or 0, got {after!r}")
-    reader, batch, pause = _Reader(workflows, run_id, stream, kind), 0, _POLL_SECONDS_MIN
+    reader, batch = _Reader(workflows, run_id, stream, kind), 0
+    pauses = delays(_POLL_SECONDS_MIN, _POLL_SECONDS_MAX)
     await workflows.internals.ready()
     if not workflows.runs.is_enabled():
         # This makes a service without workflows listen to the journal.
@@ -237,9 +239,10 @@ async def follow(
                 yield reader.rebuilt(item)
             if is_over := page.is_last or (not page.next_batch and await _has_ended(reader)):
                 continue
-            pause = _POLL_SECONDS_MIN if page.items else min(2 * pause, _POLL_SECONDS_MAX)
+            if page.items:
+                pauses = delays(_POLL_SECONDS_MIN, _POLL_SECONDS_MAX)
             batch, after = page.next_batch, after or 0
-            await asyncio.wait([notice], timeout=pause)
+            await asyncio.wait([notice], timeout=next(pauses))
     finally:
         notice.cancel()
         workflows.runs.wake_watchers(run_id)

@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from ...._base.contexts import asynccontextmanager
 from ...._base.extras import needed
-from ...._base.timeouts import with_timeout
+from ...._base.timeouts import delays, with_timeout
 from ...._exceptions import ConfigError, EventBusError
 from .names import Names
 
@@ -355,7 +355,7 @@ class Server:
     async def publish(self, message: Message, patience_seconds: float) -> None:
         """Publish a message, retrying after a lost connection for up to `patience_seconds`."""
         loop = asyncio.get_running_loop()
-        until, pause = loop.time() + patience_seconds, _PAUSE_SECONDS
+        until, pauses = loop.time() + patience_seconds, delays(_PAUSE_SECONDS, _PAUSE_SECONDS_MAX)
         is_sent = False
         while True:
             try:
@@ -375,12 +375,11 @@ class Server:
                 if error.code != "events.unavailable":
                     raise
                 trouble = error
-            if loop.time() + pause >= until:
+            if loop.time() + (pause := next(pauses)) >= until:
                 fate = "may or may not have been stored" if is_sent else "was not stored"
                 trouble.hint = f"the event {fate}; publish it again with the same id"
                 raise trouble
             await asyncio.sleep(pause)
-            pause = min(pause * 2, _PAUSE_SECONDS_MAX)
 
     async def _is_rejected_in_isolation(self, message: Message) -> bool:
         try:

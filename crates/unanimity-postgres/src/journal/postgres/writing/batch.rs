@@ -26,8 +26,6 @@ use crate::model::request::CoordinationType;
 use crate::model::value::Value;
 use crate::protocol::lock_block::{is_ticket, ticket_in, tombstones_against};
 
-/// The number of parameters of the SQL function.
-const PARAMETERS: usize = 65;
 /// Up to this many changes, the function's own cost is a large part of a batch's.
 const SMALL_BATCH_MAX: usize = 4;
 
@@ -310,7 +308,11 @@ impl<'a> Batch<'a> {
     }
 
     fn compose(&self) -> Composition<'_> {
-        let (mut parts, all) = (Composition::default(), self.parameters());
+        let mut parts = Composition::default();
+        let begun = self.begins.parameters(&self.begun);
+        let changes = self.changed.parameters(&self.versions_before);
+        let (records, progress) = (self.records.parameters(), self.changed_progress.parameters());
+        let operations = self.operations.parameters(&self.first_progress);
         let (has_begins, has_changes) = (!self.begun.ids.is_empty(), !self.changed.ids.is_empty());
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
         parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
@@ -323,14 +325,15 @@ impl<'a> Batch<'a> {
             let is_continued = self.has_only_runs && !self.has_new_state;
             parts.has_single_rows =
                 [&self.begun.ids, &changed.ids, &self.records.ids].iter().all(|it| it.len() <= 1);
-            parts.add(has_begins, &statement::BEGUN, &all[..24]);
-            parts.add(has_changes && !is_continued, &statement::CHANGED, &all[24..39]);
+            parts.add(has_begins, &statement::BEGUN, &begun);
+            parts.add(has_changes && !is_continued, &statement::CHANGED, &changes);
             parts.add(has_changes && is_continued, &statement::CONTINUED, &few);
-            parts.add(has_records, &statement::RECORDS, &all[39..45]);
-            parts.add(has_begins, &statement::OPERATIONS, &all[45..58]);
-            parts.add(!self.changed_progress.ids.is_empty(), &statement::PROGRESS, &all[58..]);
+            parts.add(has_records, &statement::RECORDS, &records);
+            parts.add(has_begins, &statement::OPERATIONS, &operations);
+            parts.add(!self.changed_progress.ids.is_empty(), &statement::PROGRESS, &progress);
             parts.add(!self.ended.is_empty(), &statement::ENDED, &[&self.ended]);
         } else {
+            let all = [&begun[..], &changes, &records, &operations, &progress].concat();
             parts.add(true, &statement::ANY_ROWS, &all);
         }
         parts.add(has_bytes, &statement::BYTES, &[&self.bytes.ids, &self.bytes.contents]);
@@ -343,45 +346,21 @@ impl<'a> Batch<'a> {
         parts.add(has_events, &statement::EVENTS, &self.events.parameters());
         parts
     }
-
-    /// Returns the parameters in the order of the function's arguments.
-    fn parameters(&self) -> Vec<Parameter<'_>> {
-        let (begin, begun, changed) = (&self.begins, &self.begun, &self.changed);
-        let (record, of, first, step) =
-            (&self.records, &self.operations, &self.first_progress, &self.changed_progress);
-        let mut all = Vec::with_capacity(PARAMETERS);
-        all.extend([&begun.ids as Parameter<'_>, &begin.kinds, &begin.stores, &begin.operations]);
-        all.extend([&begun.names as Parameter<'_>, &begin.consistencies, &begin.metadata]);
-        all.extend([&begin.created as Parameter<'_>, &begun.updated, &begun.completed]);
-        all.extend([&begun.errors as Parameter<'_>, &begun.versions, &begun.owners]);
-        all.extend([&begun.epochs as Parameter<'_>, &begin.begun_by, &begin.begun_epochs]);
-        all.extend([&begin.timeouts as Parameter<'_>, &begin.locks, &begun.decisions]);
-        all.extend([&begun.reason_codes as Parameter<'_>, &begun.reason_messages]);
-        all.extend([&begun.outcomes as Parameter<'_>, &begun.stores, &begun.steps]);
-        all.extend([
-            &changed.ids as Parameter<'_>,
-            &self.versions_before,
-            &changed.versions,
-            &changed.names,
-        ]);
-        all.extend([&changed.updated as Parameter<'_>, &changed.completed, &changed.errors]);
-        all.extend([&changed.owners as Parameter<'_>, &changed.epochs, &changed.decisions]);
-        all.extend([&changed.reason_codes as Parameter<'_>, &changed.reason_messages]);
-        all.extend([&changed.outcomes as Parameter<'_>, &changed.stores, &changed.steps]);
-        all.extend([&record.ids as Parameter<'_>, &record.versions, &record.epochs, &record.kinds]);
-        all.extend([&record.at as Parameter<'_>, &record.bodies]);
-        all.extend([&first.coordinations as Parameter<'_>, &first.ids, &of.stores, &of.kinds]);
-        all.extend([&of.bodies as Parameter<'_>, &of.sequences, &of.retries_max, &of.created]);
-        all.extend([&first.states as Parameter<'_>, &first.retries, &first.errors]);
-        all.extend([&first.executed as Parameter<'_>, &first.completed]);
-        all.extend([&step.coordinations as Parameter<'_>, &step.ids, &step.states]);
-        all.extend([&step.retries as Parameter<'_>, &step.errors, &step.executed]);
-        all.push(&step.completed);
-        all
-    }
 }
 
 impl<'a> BeginColumns<'a> {
+    #[rustfmt::skip]
+    fn parameters<'b>(&'b self, state: &'b StateColumns<'_>) -> [Parameter<'b>; 24] {
+        [
+            &state.ids, &self.kinds, &self.stores, &self.operations, &state.names,
+            &self.consistencies, &self.metadata, &self.created, &state.updated, &state.completed,
+            &state.errors, &state.versions, &state.owners, &state.epochs, &self.begun_by,
+            &self.begun_epochs, &self.timeouts, &self.locks, &state.decisions,
+            &state.reason_codes, &state.reason_messages, &state.outcomes, &state.stores,
+            &state.steps,
+        ]
+    }
+
     fn push(&mut self, change: &'a RowChange, (operations, metadata): (String, String)) {
         let (stored, request) = (&change.stored, &*change.stored.request);
         self.kinds.push(request.kind.as_str());
@@ -398,6 +377,15 @@ impl<'a> BeginColumns<'a> {
 }
 
 impl<'a> StateColumns<'a> {
+    #[rustfmt::skip]
+    fn parameters<'b>(&'b self, versions_before: Parameter<'b>) -> [Parameter<'b>; 15] {
+        [
+            &self.ids, versions_before, &self.versions, &self.names, &self.updated,
+            &self.completed, &self.errors, &self.owners, &self.epochs, &self.decisions,
+            &self.reason_codes, &self.reason_messages, &self.outcomes, &self.stores, &self.steps,
+        ]
+    }
+
     fn push(
         &mut self,
         stored: &'a StoredCoordination,
@@ -426,6 +414,13 @@ impl<'a> StateColumns<'a> {
 }
 
 impl<'a> RecordColumns<'a> {
+    #[rustfmt::skip]
+    fn parameters(&self) -> [Parameter<'_>; 6] {
+        [
+            &self.ids, &self.versions, &self.epochs, &self.kinds, &self.at, &self.bodies,
+        ]
+    }
+
     fn push(&mut self, change: &'a RowChange) {
         for row in &change.records {
             self.ids.push(change.stored.request.id.as_str());
@@ -439,6 +434,15 @@ impl<'a> RecordColumns<'a> {
 }
 
 impl<'a> OperationColumns<'a> {
+    #[rustfmt::skip]
+    fn parameters<'b>(&'b self, first: &'b ProgressColumns<'_>) -> [Parameter<'b>; 13] {
+        [
+            &first.coordinations, &first.ids, &self.stores, &self.kinds, &self.bodies,
+            &self.sequences, &self.retries_max, &self.created, &first.states, &first.retries,
+            &first.errors, &first.executed, &first.completed,
+        ]
+    }
+
     fn push(&mut self, stored: &'a StoredCoordination, bodies: Vec<String>) {
         let operations = stored.request.operations.iter().zip(bodies);
         for (sequence, (operation, body)) in operations.enumerate() {
@@ -454,6 +458,14 @@ impl<'a> OperationColumns<'a> {
 }
 
 impl<'a> ProgressColumns<'a> {
+    #[rustfmt::skip]
+    fn parameters(&self) -> [Parameter<'_>; 7] {
+        [
+            &self.coordinations, &self.ids, &self.states, &self.retries, &self.errors,
+            &self.executed, &self.completed,
+        ]
+    }
+
     /// Adds the operations whose progress has changed.
     fn push(&mut self, stored: &'a StoredCoordination, before: Option<&StoredCoordination>) {
         for (sequence, operation) in stored.request.operations.iter().enumerate() {
