@@ -373,6 +373,7 @@ pub(crate) fn lost_result(id: &CoordinationId) -> CoordinationResult {
         is_repeated: false,
         is_unreported: false,
         lock_error: None,
+        results: Vec::new(),
     }
 }
 

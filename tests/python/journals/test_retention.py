@@ -412,7 +412,8 @@ async def test_a_store_that_hangs_in_a_round_keeps_its_own_ids_and_no_others(
     async def open_service(right: Ledger, **options: Any) -> CoordinationService:
         stores = {"left": Ledger("left"), "right": right}
         config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
-        service = CoordinationService(stores, node, journal=journal, config=config, **options)
+        options |= {} if node else {"journal": journal}
+        service = CoordinationService(stores, node, config=config, **options)
         return await stack.enter_async_context(service)
 
     async def is_removed(id: str) -> bool:
@@ -420,11 +421,11 @@ async def test_a_store_that_hangs_in_a_round_keeps_its_own_ids_and_no_others(
 
     stuck, healthy = Forgetful("right"), Forgetful("right")
     stuck.may_forget.clear()
-    journal: Any = journal_dsn(postgres) if place == "postgres" else tmp_path / "journal.db"
+    journal = journal_dsn(postgres) if place == "postgres" else tmp_path / "journal.db"
     async with AsyncExitStack() as stack:
         node = None
         if place == "cluster":
-            name, journal = f"127.0.0.1:{free_port()}", None
+            name = f"127.0.0.1:{free_port()}"
             node = RaftConsensusService(name, [name], 5_000, 100, data_dir=tmp_path / "node")
             await stack.enter_async_context(node)
         slow = await open_service(stuck)
