@@ -131,6 +131,7 @@ fn serve_certificate(authority: &Authority, name: &str) -> u16 {
         ["pem", "key"].map(|ending| authority.path(&format!("{name}.{ending}")));
     let chain = vec![CertificateDer::from_pem_file(certificate).unwrap()];
     let key = PrivateKeyDer::from_pem_file(key).unwrap();
+    #[expect(deprecated, reason = "the package uses this provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -23,7 +23,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// Returns both ends of such sessions, with a new key.
 pub fn anonymous() -> Result<(TlsAcceptor, TlsConnector), Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(super::provider());
     let key = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
         .map_err(|_| Error::FailedToGetRandomBytes)?;
     let key = PrivateKeyDer::Pkcs8(key.as_ref().to_vec().into());

@@ -32,6 +32,12 @@ pub use self::certificate::end_point;
 pub use self::expiry::certificate_expiries;
 pub use self::expiry::{Purpose, note_file, note_loaded};
 
+/// The cryptography of every connection.
+#[expect(deprecated, reason = "the other provider needs CMake and a C++ compiler on some systems")]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The certificate authorities that are trusted to sign server certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Authorities {
@@ -161,7 +167,7 @@ impl Mismatch {
 
 impl ClientSettings {
     fn config(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(provider());
         let versions = if self.tls13_only { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
         let verifier = Verifier {
             roots: self.authorities.as_ref().map(|roots| self.roots(roots)).transpose()?,

@@ -48,7 +48,7 @@ impl OwnCertificate {
     /// The expiry time of the certificate or an intermediate, if it is before `now`.
     fn expired_before(&self, now: UnixTime) -> Option<Timestamp> {
         let parsed = ParsedCertificate::try_from(&self.chain[0]).ok()?;
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::db::tls::provider().signature_verification_algorithms;
         let checked = rustls::client::verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &self.roots,
@@ -121,7 +121,7 @@ impl Tls {
             );
             return Err(tls_error("node certificate", &files.certificate)(&reason));
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::db::tls::provider());
         let fits = "rustls supports TLS 1.3 with ring";
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
