@@ -22,6 +22,12 @@ from .rules import Settings, rule_violations
 from .values import InvalidValue, Node, Origin, masked, nearest, value_of
 
 _MISINDENTED = "is indented with a no-break space (U+00A0)", "replace it with a space"
+# A template writes a missing address as `null`. That would move the journal or the locks to their
+# default place, so it is an error unless the setting that chooses the place is written too.
+_ADDRESSES = {
+    "database.connection_string": "journal",
+    "lock_manager.zookeeper.connection_string": "lock_manager.backend",
+}
 _VARIABLES = {key.variable: key for key in KEYS.values()}
 
 
@@ -41,6 +47,7 @@ class ConfigReader:
         self._invalid: set[str] = set()
         # The keys that a file leaves blank, each with its name there. A later source may set them.
         self._blank: dict[str, tuple[Origin, str]] = {}
+        self._nulls: dict[str, Origin] = {}
         self._warnings: list[str] = []
         self._problems: list[tuple[Origin, ConfigProblem]] = []
 
@@ -145,6 +152,8 @@ class ConfigReader:
             self._invalid.discard(key.path)
         elif key.kind.is_strict and node.spelling == "":
             self._blank[key.path] = origin, key.path
+        elif node.spelling is not None:
+            self._nulls[key.path] = origin
 
     def _variables_for(self, origin: Origin) -> dict[str, str] | None:
         # An argument is a value of the program, in which `${` has no meaning.
@@ -182,6 +191,10 @@ class ConfigReader:
 
     def finish(self, optional: Collection[str] = ()) -> tuple[ConfigSetting, ...]:
         """Return one setting per key, in table order. Raises ConfigError with all problems."""
+        written = self._given.keys() | self._nulls.keys()
+        for path, chooser in _ADDRESSES.items():
+            if path in self._nulls and chooser not in written:
+                self._blank[path] = self._nulls[path], path
         for path, (origin, name) in self._blank.items():
             if path not in self._given and path not in self._invalid:
                 self._report(origin, name, "is blank", "set it, or remove it")

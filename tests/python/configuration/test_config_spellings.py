@@ -125,7 +125,11 @@ def test_none_means_unset_and_a_later_source_fills_a_blank(key):
     assert value(key, "", **{KEYS[key].variable: SETTINGS[key]}) == SETTINGS[key]
     if key not in {**TLS, **LOGIN}:
         config = CoordinationConfig.from_mapping(mapping_with(key, None), environment={})
-        assert config.setting(key).value is value(key, "null") is None
+        assert config.setting(key).value is None
+        if key in ("database.connection_string", "lock_manager.zookeeper.connection_string"):
+            assert "is blank" in problems_of(file_with(key, "null"))[0]
+        else:
+            assert value(key, "null") is None
 
 
 @pytest.mark.parametrize("key", [*PATHS, *SECRETS])

@@ -218,7 +218,7 @@ async def test_an_address_alone_shows_the_locks_or_names_their_server(
 ) -> None:
     dsn = journal_dsn(postgres)
     hosts = backend and request.getfixturevalue(backend).hosts
-    server = {"connection_string": hosts, "lock_root_path": "/inspected"}
+    server = {"connection_string": hosts, "lock_root_path": "/inspected"} if hosts else {}
     config = write_config(tmp_path, journal=dsn, lock_manager={"zookeeper": server})
     async with incident(config, **REMOTE):
         locks = await Inspector(dsn).locks()
