@@ -165,7 +165,8 @@ class ServiceLock:
         self.lent, timeout = [], limit
         # The intent of a change on its store is compatible with a shared lock.
         is_on_store = mode is LockType.SHARED and name in service.stores
-        for resource in filter(None, [name, _engine.changes_of(name) if is_on_store else None]):
+        changes = _engine.changes_of(name) if is_on_store else None
+        for resource in [name] if changes is None else [name, changes]:
             for manager in service._lock_layers():
                 holding: Any = (
                     built_in.lock(resource, mode, id, timeout)

@@ -28,6 +28,13 @@ async def test_a_block_that_outlasts_its_service_has_lost_its_lock(tmp_path):
             await service.close()
 
 
+async def test_an_empty_name_is_rejected():
+    async with memory_service([]) as service:
+        with pytest.raises(InvalidRequest, match="empty"):
+            async with service.lock(""):
+                pass
+
+
 async def test_one_lock_object_serves_one_block_at_a_time(tmp_path):
     async with CoordinationService({}, journal=tmp_path / "journal.db", workflows=[]) as service:
         lock = service.lock("job")
