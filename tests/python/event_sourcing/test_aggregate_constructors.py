@@ -3,7 +3,7 @@
 import itertools
 import random
 import threading
-from datetime import date
+from datetime import date, datetime
 
 import pytest
 
@@ -196,6 +196,17 @@ async def test_collaborators_and_generated_values_are_ignored_but_times_are_not(
         assert not caplog.records
         with pytest.raises(InvalidUse, match="another value in 'dates'"):
             await tickets.add("two", Ticket(due=date(2031, 1, 1)))
+
+
+async def test_a_date_whose_default_is_the_current_time_is_compared():
+    class Loan(Order):
+        def __init__(self, due=None):
+            self.due = due or datetime.now()
+            self.open()
+
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        with pytest.raises(InvalidUse, match="another value in 'due'"):
+            await Aggregates(service, Loan, "audit").add("one", Loan(datetime(2031, 1, 1)))
 
 
 @pytest.mark.parametrize("parameter", ["due", "due=None"])
