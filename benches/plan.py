@@ -209,6 +209,27 @@ WORKLOADS = (
         note="Each caller has a separate stream, and both systems check its expected version.",
     ),
     Workload(
+        "catch-up",
+        "A projection into PostgreSQL catches up with 100,000 events",
+        (
+            Subject(
+                _OURS, "cases.catch_up", "a new `SqlProjection`, with the journal in PostgreSQL"
+            ),
+            Subject(
+                "eventsourcing",
+                "cases.catch_up_eventsourcing",
+                "that package's `ProjectionRunner`, with a `PostgresTrackingRecorder`, which "
+                "commits each event with its position",
+                environment=PEERS,
+            ),
+        ),
+        callers=(1,),
+        count=100_000,
+        server="database",
+        relative_goals={"eventsourcing": {1: 2.0}},
+        note="Each event adds an amount to one of 1,000 balances, with one statement.",
+    ),
+    Workload(
         "order",
         "Workflows with typical values, on a journal in a file",
         (

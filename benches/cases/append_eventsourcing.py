@@ -17,6 +17,7 @@ from measure import Case, Row, arguments, percentiles, server_cpu_seconds
 
 _WITH_FUNCTIONS = "eventsourcing, functions"
 _domain: Any = importlib.import_module("eventsourcing.domain")
+Application: Any = importlib.import_module("eventsourcing.application").Application
 
 
 class Account(_domain.Aggregate):  # type: ignore[misc]
@@ -28,7 +29,8 @@ class Account(_domain.Aggregate):  # type: ignore[misc]
         amount: int
 
 
-def _application(dsn: str, *, uses_functions: bool) -> Any:
+def environment_of(dsn: str, *, uses_functions: bool = False) -> dict[str, str]:
+    """Return the package's settings for a database."""
     server = urlsplit(dsn)
     settings = {
         "DBNAME": server.path.lstrip("/"),
@@ -43,12 +45,13 @@ def _application(dsn: str, *, uses_functions: bool) -> Any:
     }
     environment = {f"POSTGRES_{name}": str(value) for name, value in settings.items()}
     environment["PERSISTENCE_MODULE"] = "eventsourcing.postgres"
-    return importlib.import_module("eventsourcing.application").Application(env=environment)
+    return environment
 
 
 def measure(case: Case) -> Row:
     """Each caller appends to its own stream, one event at a time."""
-    application = _application(case.databases[0], uses_functions=case.subject == _WITH_FUNCTIONS)
+    settings = environment_of(case.databases[0], uses_functions=case.subject == _WITH_FUNCTIONS)
+    application = Application(env=settings)
     accounts = [Account() for _ in range(case.callers)]
     application.save(*accounts)
 
