@@ -65,6 +65,9 @@ impl EngineState {
         if !is_ready {
             return false;
         }
+        if reason == Handover::Unable && entry.machine.is_held() {
+            entry.release_earlier_copies(core);
+        }
         let epoch = entry.machine.epoch() + 1;
         let record = Record::Adopted { owner: InstanceId::nobody(), epoch };
         self.record(core, key, record, Durability::Forced);

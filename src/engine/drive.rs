@@ -24,7 +24,9 @@ use super::admission::permits::Permits;
 use super::core::{Core, Message, can_block};
 use super::departure::Exit;
 use super::error::{EngineError, EngineReply};
+use super::locks::backlog::Lines;
 use super::locks::blocks::DelayedBegins;
+use super::locks::copies::Copies;
 use super::locks::locking::FirstStarts;
 use super::locks::orphaned_locks::LeftBehind;
 use super::progress::{Hold, Link, PendingRecord, Standing};
@@ -76,6 +78,8 @@ pub(crate) struct EngineState {
     pub(crate) lock_waits: Vec<SlotKey>,
     /// Adopted coordinations whose id is still in the table.
     pub(crate) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
+    pub(crate) lines: Lines,
+    pub(crate) copies: Copies,
     pub(crate) left_behind: LeftBehind,
     pub(crate) delayed_begins: DelayedBegins,
     pub(crate) offers: Offers,
@@ -350,7 +354,7 @@ impl EngineState {
                 }
             }
             Effect::Propose { .. } | Effect::ReadDecision => self.call_decider(core, key, effect),
-            Effect::Acquire { locks, timeout } => self.acquire(core, key, &locks, timeout),
+            Effect::Acquire { locks, timeout } => self.acquire(core, key, locks, timeout),
             Effect::Release => {
                 self.release(core, key);
                 self.release_left_behind(core, key);
@@ -500,6 +504,8 @@ impl EngineState {
         self.probe_steps(core);
         self.bypass_parked(core);
         self.end_waits_for_failing(core);
+        self.maintain_lines(core);
+        self.find_copies(core);
         self.offer_held(core);
         self.watch_dependencies(core);
         self.release_idle_work(core);

@@ -29,6 +29,7 @@ from .._backends.locks.block_locks import (
     submitting,
 )
 from .._backends.locks.native import NativeLockManager
+from .._backends.locks.owners import has_claims
 from .._base.contexts import asynccontextmanager, contextmanager
 from .._base.formatting import enum_value, normalized_level
 from .._base.ids import mint_requester
@@ -132,7 +133,19 @@ def origin_of(
         return _as_holder(service, request)
     if request.coordination_type in _CHANGES and may_hold_locks():
         return _as_holder(service, request)
+    if _holds_under_id(service, request):
+        return _as_holder(service, request)
     return _PLAIN
+
+
+def _holds_under_id(service: ServiceCore, request: CoordinationRequest) -> bool:
+    """Whether the caller has acquired a lock from the manager, under the request's id."""
+    id: object = request.coordination_id
+    return (
+        has_claims()
+        and isinstance(id, str)
+        and service._built_in_locks()._holders.owners.has_name(id)
+    )
 
 
 @asynccontextmanager
@@ -146,9 +159,8 @@ async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> Asyn
         holder = _Holder(service, locks, {it for it in locks if it.resource_id in needed})
         try:
             problem = await problem_with(it for it in around if it not in guarded)
-            holder.request = annotated(
-                request, held, guarded, problem, lenders_for(service, needed)
-            )
+            lenders, is_holder = lenders_for(service, needed), _holds_under_id(service, request)
+            holder.request = annotated(request, held, guarded, problem, lenders, is_holder)
             yield holder
         finally:
             for ending in filter(None, (holder.ending, holder.joining)):

@@ -215,7 +215,6 @@ impl EngineState {
                 Reason::new("store.paused", message).with(failure),
             );
         }
-        let needs_locks = !machine.locks().is_empty();
         let is_full = self.permits.queued() >= core.ports.options.queued_max;
         if is_full && !is_nested && !self.has_permit_for(core, &request) {
             return refuse(&request, waiter, "request.overloaded", self.permits.overload_message());
@@ -236,11 +235,7 @@ impl EngineState {
         if self.defers_request(core, key) {
             return;
         }
-        if needs_locks && self.permits.admits() {
-            self.start_locking(core, key);
-        } else {
-            self.request_permit(core, key);
-        }
+        self.start_request(core, key);
     }
 
     /// A workflow call begins with its run's epoch, which lets the journal detect a replaced owner.

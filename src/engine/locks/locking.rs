@@ -13,7 +13,7 @@
 //!
 //! A coordination that requires manual action keeps its locks. One whose locks are denied keeps the
 //! age of its first attempt for victim selection. A replaced process keeps its locks until the
-//! journal has the end record. `step_locks` has the exceptions, for deliveries and late keys.
+//! journal has the end record. `copies` and `step_locks` have the exceptions.
 //!
 //! Only shared lock managers pass fencing tokens to stores, because a single process's tokens mean
 //! nothing to a store that outlives it.
@@ -45,7 +45,7 @@ use crate::protocol::token_floor::fence_against_floor;
 use crate::protocol::{Effect, Input};
 
 use super::blocks::Ticket;
-use super::step_locks::StepLocks;
+use super::step_locks::{Lock, StepLocks};
 use crate::engine::Found;
 use crate::engine::admission::intake::{refuse, respond_from_journal};
 use crate::engine::admission::permits::Permit;
@@ -72,6 +72,10 @@ pub(crate) struct HeldLocks {
     /// Whether the coordination may wait for its locks. If not, they are granted immediately or the
     /// request is rejected.
     pub(crate) may_wait: bool,
+    /// The locks that its machine has asked for, when, and the time that it had left then.
+    asked: Option<(Arc<[PlannedLock]>, Timestamp, Option<Duration>)>,
+    /// The line in which it is a head (`backlog`).
+    pub(crate) line: Option<Box<Lock>>,
     /// The first start time, if an earlier attempt with this id was rejected.
     pub(crate) first_started: Option<Timestamp>,
     /// Whether the coordination was resumed after a restart. An earlier process may have left locks
@@ -99,6 +103,20 @@ pub(crate) struct HeldLocks {
 }
 
 impl HeldLocks {
+    /// How long it may wait for its locks in all, and how much longer for a silent session.
+    fn limits(&self, core: &Core) -> Option<(Duration, Duration)> {
+        // A resumed coordination has no timeout and waits until it has its locks.
+        let (left, options) = (self.asked.as_ref()?.2?, &core.ports.options);
+        let timeout = options.lock_timeout.map_or(left, |max| left.min(max));
+        Some((timeout, left.min(options.lock_wait_max).saturating_sub(timeout).min(timeout / 2)))
+    }
+
+    /// How long it has waited for its locks, if that has reached its timeout.
+    pub(crate) fn waited_out(&self, core: &Core, now: Timestamp) -> Option<Duration> {
+        let waited = now.since(self.asked.as_ref()?.1);
+        (waited >= self.limits(core)?.0).then_some(waited)
+    }
+
     /// Replaces the error of a request that was cancelled because of a failing change.
     pub(crate) fn explained<T>(&mut self, result: Result<T, LockError>) -> Result<T, LockError> {
         let cause = self.behind_failing.take();
@@ -203,28 +221,39 @@ impl Core {
 }
 
 impl EngineState {
-    /// Requests a coordination's locks. This runs under the core's lock, so the manager must not
-    /// block.
+    /// Begins the wait for a coordination's locks.
     pub(crate) fn acquire(
         &mut self,
         core: &Core,
         key: SlotKey,
-        locks: &Arc<[PlannedLock]>,
+        locks: Arc<[PlannedLock]>,
         timeout: Option<Duration>,
     ) {
+        if let Some(entry) = self.table.get_mut(key) {
+            entry.locks.asked = Some((locks, entry.stepped_at, timeout));
+            self.request_locks(core, key);
+        }
+    }
+
+    /// Asks the manager for those locks. This runs under the core's lock, so it must not block.
+    pub(crate) fn request_locks(&mut self, core: &Core, key: SlotKey) {
+        let is_try = self.table.get(key).is_some_and(Entry::only_tries_locks);
+        if is_try && self.skips_try(core, key) {
+            return;
+        }
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
+        let Some((locks, asked_at, _)) = &entry.locks.asked else { return };
         let id = entry.id();
         let requester = RequesterId::from(id);
-        // A resumed coordination has no timeout and waits until it has its locks.
-        let timeout_max = core.ports.options.lock_timeout;
-        let time_left = timeout.unwrap_or_default().min(core.ports.options.lock_wait_max);
-        let timeout = timeout.map(|timeout| timeout_max.map_or(timeout, |max| timeout.min(max)));
-        let may_wait = entry.locks.may_wait || entry.locks.is_resumed;
-        let timeout = if may_wait { timeout } else { Some(Duration::ZERO) };
-        let extension =
-            timeout.map_or(Duration::ZERO, |it| time_left.saturating_sub(it).min(it / 2));
+        let may_wait = !is_try && (entry.locks.may_wait || entry.locks.is_resumed);
+        let waited = core.clock.now().since(*asked_at);
+        let (timeout, extension) = match entry.locks.limits(core) {
+            _ if !may_wait => (Some(Duration::ZERO), Duration::ZERO),
+            Some((timeout, extension)) => (Some(timeout.saturating_sub(waited)), extension),
+            None => (None, Duration::ZERO),
+        };
         let since = entry.locks.first_started.unwrap_or(entry.machine.began_at());
         let request = |lock: &PlannedLock| LockRequest {
             timeout,
@@ -243,7 +272,9 @@ impl EngineState {
         let reply = Reply::new(move |result: Result<Acquired, LockError>| {
             let result = result.map(|acquired| acquired.grants);
             if let Some(core) = this.upgrade() {
-                core.observe_locks(stopwatch.as_ref(), count, &result);
+                if !is_try || result.is_ok() {
+                    core.observe_locks(stopwatch.as_ref(), count, &result);
+                }
                 core.post(Message::LocksAnswered { key, requester, result });
             } else if let (Some(manager), Ok(grants)) = (weak_manager.upgrade(), result) {
                 release_grants(manager.as_ref(), &requester, &grants);
@@ -308,6 +339,7 @@ impl EngineState {
             // The server keeps a lost lock as an orphan.
             core.release_if_over(entry.id());
         }
+        let of_line = entry.locks.behind_failing.as_deref().filter(|_| result.is_err()).cloned();
         let result = entry.locks.explained(result).and_then(|mut grants| {
             let is_granted =
                 |(id, _): &&(LockId, String)| grants.iter().any(|it| it.lock_id == *id);
@@ -330,14 +362,18 @@ impl EngineState {
                 if self.declines_locks(core, key) {
                     return;
                 }
+                // An earlier request may have been granted its locks, and be waiting for a permit.
+                self.return_permit_for_locks(core, key);
                 let Some(entry) = self.table.get_mut(key) else { return };
                 if entry.permit == Permit::Locking {
                     entry.locks.granted = Some(tokens);
+                    self.head_answered(core, key, None);
                     self.finish_locking(core, key);
                 } else {
                     self.step(core, key, Input::Locked { tokens });
                 }
             }
+            Err(error) if entry.only_tries_locks() => self.try_failed(core, key, error),
             Err(error @ LockError::Timeout { .. })
                 if !entry.locks.may_wait && !entry.locks.is_resumed =>
             {
@@ -347,18 +383,25 @@ impl EngineState {
                 self.begin_refused(core, key, "request.overloaded", message);
             }
             Err(error) => {
-                let began = entry.locks.first_started.unwrap_or(entry.machine.began_at());
-                let id = entry.id().clone();
-                let code = code_of(&error);
-                tracing::info!(coordination = %id, code, %error, "could not acquire its locks");
-                if !entry.locks.is_resumed {
-                    entry.locks.error = Some(Box::new(error.clone()));
-                    self.first_starts.remember(id, began);
-                }
-                let reason = Reason::new(code, format!("not started: {error}"));
-                self.step(core, key, Input::LockRefused { reason });
+                self.head_answered(core, key, of_line);
+                self.refuse_locks(core, key, &error);
             }
         }
+    }
+
+    /// Tells a machine that it does not get its locks.
+    pub(crate) fn refuse_locks(&mut self, core: &Core, key: SlotKey, error: &LockError) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let began = entry.locks.first_started.unwrap_or(entry.machine.began_at());
+        let id = entry.id().clone();
+        let code = code_of(error);
+        tracing::info!(coordination = %id, code, %error, "could not acquire its locks");
+        if !entry.locks.is_resumed {
+            entry.locks.error = Some(Box::new(error.clone()));
+            self.first_starts.remember(id, began);
+        }
+        let reason = Reason::new(code, format!("not started: {error}"));
+        self.step(core, key, Input::LockRefused { reason });
     }
 
     /// Handles the locks that were lost before the begin record reached the journal. Another
@@ -471,9 +514,12 @@ impl EngineState {
         for id in self.table.ids() {
             let Some(key) = self.table.slot_of(&id) else { continue };
             let is_new = |entry: &&mut Entry| !entry.locks.is_resumed && !core.is_drained(entry);
-            let wait = self.table.get_mut(key).filter(is_new).and_then(|it| it.locks.wait.take());
+            let Some(entry) = self.table.get_mut(key).filter(is_new) else { continue };
+            let wait = entry.locks.wait.take();
             if let (Some(wait), Some(manager)) = (wait, &core.ports.locks) {
                 manager.cancel(wait);
+            }
+            if wait.is_some() || entry.permit == Permit::Locking {
                 // Nothing is recorded, so the code must tell the caller to keep the id.
                 let message = "the service was closed before its locks were granted".to_owned();
                 let reason = Reason::new("transaction.aborted.closed", message);
@@ -490,6 +536,9 @@ impl EngineState {
         }
         entry.release_keys_of_delivery(core);
         let grants = std::mem::take(&mut entry.locks.grants);
+        if !grants.is_empty() {
+            self.copies.note(core.clock.now(), entry.id(), entry.machine.epoch());
+        }
         self.followers.keep_locks(entry.id(), grants);
     }
 
@@ -545,6 +594,11 @@ impl EngineState {
 }
 
 impl Entry {
+    /// Whether it has come from the backlog, and must not wait for its locks with its permit.
+    pub(crate) fn only_tries_locks(&self) -> bool {
+        self.permit == Permit::Taken && !self.locks.is_resumed
+    }
+
     /// A lock under which the caller has read, if it is lost and this is the begin record.
     pub(crate) fn lost_read_lock(&self, core: &Core, record: &Record) -> Option<&LockId> {
         let manager =

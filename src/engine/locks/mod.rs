@@ -1,6 +1,8 @@
 //! Requests and releases the locks of coordinations. A lock manager grants them.
 
+pub(super) mod backlog;
 pub(super) mod blocks;
+pub(super) mod copies;
 pub(super) mod failing_changes;
 pub mod held_locks;
 pub(super) mod locking;

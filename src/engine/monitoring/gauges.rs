@@ -22,6 +22,7 @@ use crate::observe::metrics::{self, Sample};
 use crate::protocol::workflow::RunMachine;
 
 use crate::engine::Coordinator;
+use crate::engine::admission::permits::Permit;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::{EngineError, EngineReply};
@@ -86,7 +87,8 @@ impl Gauges {
             let began_at = machine.began_at();
             self.oldest = Some(self.oldest.map_or(began_at, |oldest| oldest.min(began_at)));
         }
-        self.lock_waiting += u64::from(entry.locks.wait.is_some());
+        self.lock_waiting +=
+            u64::from(entry.locks.wait.is_some() || entry.permit == Permit::Locking);
         self.locks_held += entry.locks.grants.len() as u64;
         match entry.machine.run() {
             Some(run) if !entry.is_queued() => {

@@ -151,6 +151,20 @@ impl Followers {
         }
     }
 
+    pub(crate) fn has_kept_locks(&self, id: &CoordinationId) -> bool {
+        self.by_id.get(id).is_some_and(|it| !it.kept_locks.is_empty())
+    }
+
+    /// Removes and returns some of a coordination's kept locks.
+    pub(crate) fn take_kept_locks(
+        &mut self,
+        id: &CoordinationId,
+        is_taken: impl Fn(&Grant) -> bool,
+    ) -> Vec<Grant> {
+        let Some(followed) = self.by_id.get_mut(id) else { return Vec::new() };
+        followed.kept_locks.extract_if(.., |it| is_taken(it)).collect()
+    }
+
     /// Marks a run as no longer suspended.
     pub(crate) fn woke(&mut self, id: &CoordinationId) {
         if let Some(followed) = self.by_id.get_mut(id) {

@@ -318,11 +318,7 @@ impl EngineState {
             entry.machine = machine;
             entry.in_doubt_at = Some(due);
         }
-        if entry.machine.locks().is_empty() || !self.permits.admits() {
-            self.request_permit(core, key);
-        } else {
-            self.start_locking(core, key);
-        }
+        self.start_request(core, key);
     }
 
     /// Hands over the coordinations that only wait for this dependency.

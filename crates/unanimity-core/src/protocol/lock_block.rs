@@ -122,6 +122,8 @@ pub struct Origin {
     pub problem: Option<String>,
     /// Whether a projection is waiting for it, so that it must not wait for projections.
     pub is_projection: bool,
+    /// Whether its caller holds a lock under its id, apart from the `read_locks`.
+    pub is_holder: bool,
 }
 
 impl Origin {
@@ -159,7 +161,13 @@ impl Origin {
             read_locks: ids("read_locks"),
             problem: note.get("problem").and_then(Value::as_text).map(str::to_owned),
             is_projection: note.get("is_projection") == Some(&Value::Bool(true)),
+            is_holder: note.get("is_holder") == Some(&Value::Bool(true)),
         }
+    }
+
+    /// Whether a busy lock may be its caller's own, which it can share.
+    pub fn shares_locks(&self) -> bool {
+        self.is_holder || !self.read_locks.is_empty() || !self.lenders.is_empty()
     }
 
     /// The locks on the blocks' guards. A shared block waits only for the exclusive intents.

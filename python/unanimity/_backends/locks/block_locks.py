@@ -275,11 +275,13 @@ def annotated(
     guarded: list[LentLock],
     problem: str | None,
     lenders: dict[str, str],
+    is_holder: bool,
 ) -> CoordinationRequest:
     """Return a request that names the locks which it has borrowed, and its origin.
 
     `lenders` has the caller's other locks, each with its requester. A change or a choreographed
     saga joins a lock under that name, and so does not depend on the caller to keep it.
+    `is_holder` says that the caller holds a lock under the request's id.
     """
     given: object = {} if request.metadata is None else request.metadata
     if not isinstance(given, dict):
@@ -289,12 +291,13 @@ def annotated(
     parent = None if attempt is None or attempt.is_over else attempt.coordination_id
     if enum_value(request.coordination_type) in ("eventual_consistency", "saga_choreography"):
         lenders = lenders | {it.resource_id: it.held.requester_id for it in borrowed}
-    if borrowed or guarded or problem or lenders or parent or is_in_projection():
+    if borrowed or guarded or problem or lenders or parent or is_holder or is_in_projection():
         notes[ORIGIN_KEY] = {
             **given.get(ORIGIN_KEY, {}),
             "borrowed": [] if is_change(request) else [it.resource_id for it in borrowed],
             "lenders": [[resource, str(name)] for resource, name in lenders.items()],
             "parent": parent,
+            "is_holder": is_holder,
             "locks": [it.held.lock_id for it in guarded],
             "problem": problem,
             "is_projection": is_in_projection(),

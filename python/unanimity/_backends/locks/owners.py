@@ -205,6 +205,10 @@ class Owners:
             claim.mode = mode
             self.end([claim], [lock_id])
 
+    def has_name(self, name: str) -> bool:
+        """Whether any caller holds a lock under this name."""
+        return name in self._of_name
+
     def exclusive_holder(self, resources: Container[str]) -> dict[str, str]:
         """Return the names under which the current caller holds some of these exclusively."""
         caller, lineage = self._caller()

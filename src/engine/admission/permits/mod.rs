@@ -3,7 +3,8 @@
 //! A coordination holds a permit from its begin record until its caller receives a response. It
 //! holds none while waiting for locks, so that a contended key does not slow down other work, and
 //! it requests one when its locks are granted. A coordination with a permit never waits for a lock,
-//! so permits and locks cannot deadlock. It also returns its permit during any other wait in which
+//! so permits and locks cannot deadlock; in a backlog, it only tries its locks (`locks/backlog`).
+//! It also returns its permit during any other wait in which
 //! it calls no store (`waiting`).
 //!
 //! **A coordination started by a step** needs no permit, because the step's coordination holds one
@@ -15,8 +16,7 @@
 //! store are held back until it responds, and all the rest run.
 //!
 //! Invariants: a coordination starts only while fewer than `concurrent_max` hold a permit. The
-//! queue is in request order, or in grant order for coordinations with locks. Keys of entries that
-//! no longer exist are skipped.
+//! queue is in request order. Keys of entries that no longer exist are skipped.
 
 mod waiting;
 
@@ -100,6 +100,11 @@ impl Permits {
         self.queued
     }
 
+    /// The number of coordinations waiting for a permit or for locks.
+    pub(crate) fn backlog(&self) -> usize {
+        self.queued + self.locking
+    }
+
     /// The number of running coordinations, including those that have lent out their permit.
     pub(crate) fn active(&self) -> usize {
         self.running + self.lent
@@ -132,12 +137,6 @@ impl Permits {
     fn full_store(&self, stores: &[usize], permits: usize) -> Option<usize> {
         let is_full = |load: &Load| load.lent > 0 && load.running + load.lent >= permits;
         stores.iter().copied().find(|store| self.loads.get(*store).is_some_and(is_full))
-    }
-
-    /// Appends a key to the queue.
-    fn push(&mut self, key: SlotKey) {
-        self.queued += 1;
-        self.queue.push_back(key);
     }
 
     /// Moves held-back coordinations back to the queue: as many as the store has room for, or all
@@ -239,18 +238,49 @@ impl EngineState {
             && (entry.is_nested || is_hop_of_nested)
             && (self.permits.admits || entry.machine.request().is_dispatcher())
         {
+            if !entry.is_begun && !entry.machine.locks().is_empty() {
+                return self.start_locking(core, key);
+            }
             entry.permit = Permit::None;
             return self.begin(core, key);
         }
-        let entry = self.table.get(key);
-        if entry.is_some_and(|entry| self.has_permit_for(core, entry.machine.request())) {
+        let Some(entry) = self.table.get(key) else { return };
+        if self.permits.queue.is_empty() && self.has_permit_for(core, entry.machine.request()) {
             return self.take_permit(core, key);
         }
+        // One that has waited for its locks precedes the requests that have arrived since.
+        let (queue, began_at) = (&self.permits.queue, entry.machine.began_at());
+        let is_later = |it: &SlotKey| {
+            self.table.get(*it).is_some_and(|other| other.machine.began_at() > began_at)
+        };
+        let place = entry.is_begun.then(|| queue.iter().position(is_later)).flatten();
+        self.permits.queue.insert(place.unwrap_or(queue.len()), key);
+        self.mark_queued(key);
+        self.begin_next(core);
+    }
+
+    /// Moves requests that wait for locks back to the front of the queue, in this order.
+    pub(crate) fn queue_again(
+        &mut self,
+        core: &Core,
+        keys: impl DoubleEndedIterator<Item = SlotKey>,
+    ) {
+        for key in keys.rev() {
+            if self.table.get(key).is_some_and(|entry| entry.permit == Permit::Locking) {
+                self.permits.locking -= 1;
+                self.permits.queue.push_front(key);
+                self.mark_queued(key);
+            }
+        }
+        self.begin_next(core);
+    }
+
+    fn mark_queued(&mut self, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.permit = Permit::Queued;
         let deadline = entry.machine.began_at() + entry.machine.request().timeout;
         self.table.set_timer(key, Some(deadline));
-        self.permits.push(key);
+        self.permits.queued += 1;
     }
 
     /// The indexes of a request's stores. Empty while no store is slow, which is nearly always.
@@ -270,6 +300,7 @@ impl EngineState {
         let Some(entry) = self.table.get_mut(key) else { return };
         match entry.locks.granted.take() {
             Some(tokens) => self.step(core, key, Input::Locked { tokens }),
+            None if entry.is_begun => self.request_locks(core, key),
             None => {
                 entry.is_begun = true;
                 core.observe_begin(entry);
@@ -280,14 +311,25 @@ impl EngineState {
 
     /// Starts a coordination that needs locks. It requests them without a permit.
     pub(crate) fn start_locking(&mut self, core: &Core, key: SlotKey) {
+        self.mark_locking(core, key);
+        self.begin(core, key);
+    }
+
+    /// Takes back the permit of a request that has tried its locks. The caller passes it on.
+    pub(crate) fn return_permit_for_locks(&mut self, core: &Core, key: SlotKey) {
+        let Some(entry) = self.table.get(key).filter(|it| it.only_tries_locks()) else { return };
+        let permits = core.ports.options.concurrent_max;
+        self.permits.running -= 1;
+        self.permits.remove_load(indexes(core, entry.machine.request()), permits);
+        self.mark_locking(core, key);
+    }
+
+    fn mark_locking(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let locking_max = core.ports.options.concurrent_max + core.ports.options.queued_max;
         entry.locks.may_wait = self.permits.locking < locking_max;
         entry.permit = Permit::Locking;
         self.permits.locking += 1;
-        entry.is_begun = true;
-        core.observe_begin(entry);
-        self.step(core, key, Input::Started);
     }
 
     /// Requests a permit for a coordination whose locks were granted.
@@ -301,13 +343,14 @@ impl EngineState {
         if std::mem::replace(&mut self.permits.admits, true) {
             return;
         }
-        for key in self.queued_keys() {
-            if self.table.get(key).is_some_and(|entry| !entry.machine.locks().is_empty()) {
-                self.leave_queue(key);
-                self.start_locking(core, key);
+        let queue = mem::take(&mut self.permits.queue);
+        for key in queue {
+            if let Some(entry) = self.table.get_mut(key).filter(|entry| entry.is_queued()) {
+                entry.permit = Permit::None;
+                self.permits.queued -= 1;
+                self.start_request(core, key);
             }
         }
-        self.begin_next(core);
     }
 
     /// Releases the permit of a coordination that has responded or been removed, and starts the
@@ -333,7 +376,7 @@ impl EngineState {
     }
 
     /// Starts queued coordinations while permits are available.
-    fn begin_next(&mut self, core: &Core) {
+    pub(crate) fn begin_next(&mut self, core: &Core) {
         let permits = core.ports.options.concurrent_max;
         self.resume_ready(core);
         while self.permits.admits && self.permits.running < permits {
@@ -369,11 +412,7 @@ impl EngineState {
 
     /// Queues a request that must not start, even if a permit is free.
     pub(crate) fn defer_in_queue(&mut self, key: SlotKey) {
-        let Some(entry) = self.table.get_mut(key) else { return };
-        entry.permit = Permit::Queued;
-        let deadline = entry.machine.began_at() + entry.machine.request().timeout;
-        self.table.set_timer(key, Some(deadline));
-        self.permits.queued += 1;
+        self.mark_queued(key);
         self.permits.deferred.push(key);
     }
 
