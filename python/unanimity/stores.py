@@ -48,6 +48,7 @@ from ._stores.operations import (
 )
 from ._stores.sql.pgvector import Distance, nearest_rows
 from ._stores.sql.row_reads import ReadsRows, RowSnapshot
+from ._stores.sql.statements import sql_operations
 from ._stores.vectors import Match
 from ._types import CoordinationRequest
 
@@ -343,7 +344,7 @@ class SqlStore(ReadsRows, NativeStore):
         `async with service.transaction() as tx`. It has one method for each type of operation that
         this store supports.
         """
-        return SqlOperations(add)
+        return sql_operations(add, self._dialects[0])
 
     def _snapshot(self) -> RowSnapshot:
         """Return a snapshot object. The snapshot itself is taken later."""

@@ -58,6 +58,7 @@ from .._stores import IStorageStore
 from .._stores.fields import fields_by_store
 from .._stores.leases import take_leases
 from .._stores.projection_check import PositionChecks
+from .._stores.sql.statements import compiled_request, convert_rows
 from .._stores.vectors import vector_stores
 from .._types import (
     CoordinationContext,
@@ -645,6 +646,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
         coordinator = self._coordinator_if_ready() or await self._ready()
+        try:
+            request = compiled_request(request, self.stores)
+        except InvalidRequest as error:
+            return self._refusal_of_statement(request, error)
         if blocks := self._unfinished_blocks:
             enlisted = None if decider is None else decider[0]
             if (refusal := await refusal_of(self, blocks, request, enlisted)) is not None:
@@ -668,7 +673,19 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 refusal = await check_repeat(self, result.coordination_id, result.success)
                 if refusal is not None:
                     return refusal
+            if result.results:
+                convert_rows(request, result)
             return result
+
+    def _refusal_of_statement(
+        self, request: CoordinationRequest, error: InvalidRequest
+    ) -> CoordinationResult:
+        id, stores = request.coordination_id, list(request.participating_stores)
+        refusal = CoordinationResult(
+            id, False, TransactionState.FAILED, str(error), 0, stores, 0, 0, "request.invalid"
+        )
+        self._refusals.note(refusal)
+        return refusal
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
@@ -715,7 +732,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         from .plan import CoordinationPlan
 
         coordinator = await self._ready()
-        plan = coordinator.explain(request)
+        plan = coordinator.explain(compiled_request(request, self.stores))
         return CoordinationPlan.from_engine(request.coordination_id, plan)
 
     def transaction(

@@ -131,6 +131,13 @@ class OffersOperations(Protocol[_Offered]):
         """Return the store's operations as methods that call `add`."""
 
 
+class Compilable(Protocol):
+    """A SQLAlchemy statement."""
+
+    def compile(self) -> object:
+        """Compile the statement."""
+
+
 class SqlOperations(Operations):
     """The operations of `SqliteStore`, `PostgresStore` and `MySqlStore`.
 
@@ -150,8 +157,8 @@ class SqlOperations(Operations):
 
     def execute(
         self,
-        statement: str,
-        parameters: Sequence[Any] | None = None,
+        statement: str | Compilable,
+        parameters: Sequence[Any] | Mapping[str, Any] | None = None,
         *,
         expect_rows: int | None = None,
         many: bool = False,
@@ -162,8 +169,9 @@ class SqlOperations(Operations):
         """Add an SQL statement, and return its operation id.
 
         Args:
-            statement: The SQL, using the database's own placeholder syntax.
-            parameters: The values for the placeholders.
+            statement: The SQL, using the database's own placeholder syntax, or a SQLAlchemy
+                statement, such as `insert(User).values(name=name)`.
+            parameters: The values for the placeholders. For SQLAlchemy, a dict or a list of dicts.
             expect_rows: Abort the transaction unless the statement changes exactly this many rows.
             many: Treat `parameters` as a list of lists, and run the statement once for each.
             key: Transactions with the same key are mutually exclusive.
@@ -183,8 +191,8 @@ class SqlOperations(Operations):
 
     def executemany(
         self,
-        statement: str,
-        rows: Iterable[Sequence[Any]],
+        statement: str | Compilable,
+        rows: Iterable[Sequence[Any] | Mapping[str, Any]],
         *,
         expect_rows: int | None = None,
         key: object = None,

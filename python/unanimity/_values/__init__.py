@@ -32,6 +32,7 @@ from zoneinfo import ZoneInfo
 from .._base.arguments import check_synchronous
 from .._exceptions import ConfigError
 from .caching import clear_class_caches
+from .compiled_sql import CompiledSql
 from .kinds.lazy_objects import advice_for, is_mapped, load_columns
 from .kinds.real_dates import real
 from .operation_id import OperationId
@@ -495,7 +496,7 @@ _ENCODERS: dict[type, Callable[[Any], Any]] = {
     real.date: lambda value: ("date", real.date.isoformat(value)),
     time: lambda value: (_with_zone("time", value), value.isoformat()),
     timedelta: _timedelta,
-    OperationId: lambda value: (None, str(value)),
+    **dict.fromkeys((OperationId, CompiledSql), lambda value: (None, str(value))),
     Enum: _enum,
     PurePath: _path,
     set: lambda value: ("set", list(value)),

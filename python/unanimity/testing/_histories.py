@@ -9,12 +9,14 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest
 from .._stores.names import StoreName
-from .._stores.operations import AddOperation, Operations
+from .._stores.operations import AddOperation, Operations, SqlOperations
+from .._stores.sql.statements import sql_operations
 from .._values.compare import is_same
 from .._values.untyped import for_stores
 from .._workflows.client.history_files import read_histories
@@ -137,7 +139,7 @@ class _AnyOperations:
     def __getattr__(self, method: str) -> Callable[..., str]:
         def call(*args: Any, **kwargs: Any) -> str:
             built: list[tuple[str, dict[str, Any]]] = []
-            for kind in _subclasses(Operations):
+            for kind in _kinds_of_operations():
                 with suppress(Exception):
                     getattr(kind(lambda *it: built.append(it) or ""), method)(*args, **kwargs)  # type: ignore[func-returns-value]
             if not built:
@@ -150,11 +152,17 @@ class _AnyOperations:
         return call
 
     def _fit(self, built: tuple[str, dict[str, Any]]) -> int:
-        """Return 2 if the history has this operation, 1 if it has a similar one, else 0."""
+        """Return 3 if the history has this operation, less for a similar one, and else 0."""
         (operation,) = for_stores([{"type": built[0], **built[1]}], "the transaction")
         similar = [it for it in self._recorded if it.keys() - {"store"} == operation.keys()]
         is_recorded = any(is_same(it, {"store": it["store"], **operation}) for it in similar)
-        return bool(similar) + is_recorded
+        has_statement = any(it.get("statement") == operation.get("statement") for it in similar)
+        return bool(similar) + has_statement + is_recorded
+
+
+def _kinds_of_operations() -> list[Callable[[AddOperation], Operations]]:
+    of_dialects = [partial(sql_operations, dialect=it) for it in ("postgresql", "mysql", "sqlite")]
+    return [*of_dialects, *(it for it in _subclasses(Operations) if it is not SqlOperations)]
 
 
 def _subclasses(kind: type[Operations]) -> list[type[Operations]]:

@@ -76,13 +76,7 @@ impl Operation {
     }
 
     pub(crate) fn compared_body(&self) -> Cow<'_, Value> {
-        match &self.body {
-            Value::Map(entries) if self.body.get(RENDERED_KEY).is_some() => {
-                let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY);
-                Cow::Owned(Value::Map(others.cloned().collect()))
-            }
-            body => body.unpacked(),
-        }
+        without_rendered(&self.body).map_or_else(|| self.body.unpacked(), Cow::Owned)
     }
 
     /// Validates one operation of a request.
@@ -203,4 +197,23 @@ fn check_optional(body: &Value) -> Result<(), Invalid> {
         }
     }
     Ok(())
+}
+
+/// A body as it is compared, if it or its compensation has a [`RENDERED_KEY`].
+fn without_rendered(body: &Value) -> Option<Value> {
+    let Value::Map(entries) = body else { return None };
+    let rendered = body.get(RENDERED_KEY);
+    let undoing = body.get("compensation").and_then(without_rendered);
+    if rendered.is_none() && undoing.is_none() {
+        return None;
+    }
+    let others = entries.iter().filter(|(key, _)| key != RENDERED_KEY).map(|(key, value)| {
+        let replacement = match key.as_str() {
+            "parameters" => rendered.and_then(|it| it.get("parameters")),
+            "compensation" => undoing.as_ref(),
+            _ => None,
+        };
+        (key.clone(), replacement.unwrap_or(value).clone())
+    });
+    Some(Value::Map(others.collect()))
 }

@@ -31,6 +31,7 @@ from ..._runtime.cleanup import run_to_completion
 from ..._runtime.noted_calls import noted_by
 from ..._stores.names import checked_key, name_in, offered_by
 from ..._stores.operations import OffersOperations, add_to
+from ..._stores.sql.statements import dialect_of, with_sql_text
 from ..._stores.vectors import with_packing
 from ..._types import (
     CoordinationRequest,
@@ -129,6 +130,8 @@ class Transaction:
             **fields: The operation's other fields, such as `key` and `value`.
         """
         name = store if isinstance(store, str) else name_in(self._service.stores, store)
+        if "statement" in fields:
+            fields = with_sql_text(fields, dialect_of(self._service.stores.get(name)))
         return self._add(name, type, fields)
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:

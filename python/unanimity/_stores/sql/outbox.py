@@ -22,7 +22,8 @@ from ..drivers.connections import (
     error_number_of,
     sqlstate_of,
 )
-from .outbox_check import check_for_outbox
+from .outbox_check import check_for_outbox, stores_here
+from .statements import compiled_request
 
 _TABLE = "unanimity_outbox"
 _COLUMNS = (
@@ -83,6 +84,7 @@ async def write_intent(
     """
     if not isinstance(request, CoordinationRequest):
         raise TypeError(f"request must be a CoordinationRequest, got {type(request).__name__}")
+    request = compiled_request(request, stores_here())
     notes = {REFERENCES_KEY: True} if check_for_outbox(request) else {}
     driver = connection_of(connection, "outbox")
     if driver.dialect not in dialects:

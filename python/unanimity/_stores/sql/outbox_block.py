@@ -14,10 +14,10 @@ from ..._base.ids import mint
 from ..._base.module_names import keep_module_name
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationRequest, CoordinationType
-from ..leases import live_services
 from ..names import StoreName, offered_by
 from ..operations import OffersOperations, add_to, operations_of
-from .outbox_check import check_for_outbox
+from .outbox_check import check_for_outbox, stores_here
+from .statements import dialect_of, with_sql_text
 
 _Offered = TypeVar("_Offered")
 _Write = Callable[[CoordinationRequest], Coroutine[Any, Any, None]]
@@ -60,8 +60,7 @@ class OutboxBlock:
         store in any service of this process.
         """
         if isinstance(store, str):
-            stores = dict(pair for one in live_services() for pair in one.stores.items())
-            return offered_by(stores, store, self._add)
+            return offered_by(stores_here(), store, self._add)
         named = StoreName.of(store)
         name = str(named)
         self._known[name] = named.store
@@ -72,7 +71,7 @@ class OutboxBlock:
 
     def add(self, store: str, type: str, **fields: Any) -> str:
         """Add an operation for a store, identified by its name in the service."""
-        return self._add(store, type, fields)
+        return self._add(store, type, with_sql_text(fields, dialect_of(stores_here().get(store))))
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> str:
         return add_to(self._request, store, type, fields)

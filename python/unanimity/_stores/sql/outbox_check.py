@@ -22,14 +22,18 @@ from ..operations import types_of
 from ..step_functions import mistake_in_arguments
 
 
+def stores_here() -> dict[str, Any]:
+    """Return the stores of this process's services, by name."""
+    return dict(pair for one in live_services() for pair in one.stores.items())
+
+
 def check_for_outbox(request: CoordinationRequest, known: Mapping[str, Any] | None = None) -> bool:
     """Raise InvalidRequest for a request that no service could run.
 
     `known` maps names in the request to stores. It supplements the stores of this process's
     services. Returns whether a step refers to the result of another.
     """
-    here = dict(pair for one in live_services() for pair in one.stores.items())
-    here.update(known or {})
+    here = {**stores_here(), **(known or {})}
     # The outbox also accepts tuples, and writes them as lists.
     operations, stores = request.operations, request.participating_stores
     listed = replace(request, operations=_listed(operations), participating_stores=_listed(stores))

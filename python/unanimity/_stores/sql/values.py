@@ -34,11 +34,12 @@ def typed_rows(rows: list[dict[str, Any]], types: dict[str, str]) -> list[dict[s
         name = of.partition("(")[0].strip().lower()
         if name in _CONVERTERS or name.startswith("_"):
             for row in rows:
-                row[column] = _typed(name, row[column])
+                row[column] = typed_value(name, row[column])
     return rows
 
 
-def _typed(name: str, value: Any) -> Any:
+def typed_value(name: str, value: Any) -> Any:
+    """Convert one value. The name of an array type begins with an underscore."""
     if value is None:
         return None
     if name.startswith("_"):
@@ -58,7 +59,7 @@ def _typed(name: str, value: Any) -> Any:
 def _each(member: str, value: Any) -> Any:
     if isinstance(value, list):
         return [_each(member, inner) for inner in value]
-    return _typed(member, value)
+    return typed_value(member, value)
 
 
 def _items(marks: Iterator[re.Match[str]]) -> Iterator[Any]:

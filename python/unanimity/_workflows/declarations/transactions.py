@@ -23,6 +23,7 @@ from ..._exceptions import InvalidRequest, InvalidUse
 from ..._stores import is_async
 from ..._stores.names import name_in, offered_by
 from ..._stores.operations import add_to
+from ..._stores.sql.statements import dialect_of, with_sql_text
 from ..._types import CoordinationRequest, CoordinationType
 from ..._values.operation_id import OperationId
 from ..._values.recording import WORKFLOWS
@@ -80,7 +81,11 @@ class Collected:
 
     def add(self, store: Any, type: str, **fields: Any) -> str:
         """Add an operation of a store. Nothing changes until the block ends."""
-        return self._add(name_in(current_run("durable.transaction()").stores, store), type, fields)
+        stores = current_run("durable.transaction()").stores
+        name = name_in(stores, store)
+        if "statement" in fields:
+            fields = with_sql_text(fields, dialect_of(stores[name]))
+        return self._add(name, type, fields)
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:
         if self._has_ended:
@@ -223,12 +228,16 @@ def _without_options(operations: Any) -> Any:
     def is_start(it: dict[str, Any]) -> bool:
         return (it.get("store"), it.get("type")) == (INBOX_STORE, "start")
 
-    def compared(start: dict[str, Any]) -> dict[str, Any]:
-        return {**{key: it for key, it in start.items() if key != UNCOMPARED}, "options": None}
+    def compared(operation: dict[str, Any]) -> dict[str, Any]:
+        if is_start(operation):
+            return {**operation, UNCOMPARED: None, "options": None}
+        # A compiled statement has a digest of the parameters that are not computed defaults.
+        is_compiled = "statement" in operation and UNCOMPARED in operation
+        return {**operation, "parameters": None} if is_compiled else operation
 
     if not isinstance(operations, list):
         return operations
-    return [compared(it) if is_start(it) else it for it in operations]
+    return [*map(compared, operations)]
 
 
 async def add_all(operations: list[dict[str, Any]], tx: Transaction) -> None:
