@@ -41,7 +41,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::protocol::retention_schedule::Schedule;
 
-use self::round::{Purpose, Round, WAIT_MAX, WAIT_MIN};
+use self::round::{Purpose, Round, WAIT_MAX};
 use super::clock::Clock;
 use super::core::{Core, Message};
 use super::error::{EngineError, EngineReply};
@@ -114,13 +114,6 @@ impl Core {
     pub(crate) async fn record_empty(
         &self,
         request: CoordinationRequest,
-    ) -> Result<(), EngineError> {
-        self.record_finished(request, true).await
-    }
-
-    async fn record_finished(
-        &self,
-        request: CoordinationRequest,
         is_committed: bool,
     ) -> Result<(), EngineError> {
         let request = Arc::new(request);
@@ -175,7 +168,7 @@ pub(crate) async fn run(core: Weak<Core>) {
     let is_configured = live.ports.options.is_retention_configured;
     let stores = live.ports.stores.iter().map(|(name, ..)| name);
     let mut schedule = Schedule::new(env!("CARGO_PKG_VERSION"), stores, age, interval);
-    let mut patience = interval.clamp(WAIT_MIN, WAIT_MAX);
+    let mut patience = interval.clamp(Duration::from_secs(1), WAIT_MAX);
     drop(live);
     loop {
         tokio::time::sleep(schedule.pause()).await;
@@ -293,7 +286,7 @@ impl Coordinator {
     pub fn record_empty(&self, request: CoordinationRequest, reply: EngineReply<()>) {
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {
-            reply.send(core.record_empty(request).await);
+            reply.send(core.record_empty(request, true).await);
         });
     }
 

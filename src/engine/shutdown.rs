@@ -182,6 +182,10 @@ impl EngineState {
         let mut callers = self.followers.take_submitters();
         for key in self.table.keys_where(|it| it.progress.standing() != Standing::Waiting) {
             let Some(entry) = self.table.get_mut(key) else { continue };
+            if !entry.is_recorded() {
+                // The journal may never get it, so the start of a run must not seem accepted.
+                entry.respond_in_doubt(core);
+            }
             callers.extend(Follower::of_entry(entry));
         }
         let message = "in doubt: the service was closed before this request had finished; a \

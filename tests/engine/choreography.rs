@@ -460,7 +460,7 @@ fn a_restarted_service_receives_the_end_of_its_saga() {
         std::thread::yield_now();
     }
     fixture.stop("front");
-    assert!(begun.recv_timeout(LONG).unwrap().is_err(), "the result is not known yet");
+    assert_eq!(result(&begun).outcome.kind, OutcomeKind::Unknown);
     fixture.start("right", &["b"]);
     while fixture.calls().len() < 3 {
         assert!(std::time::Instant::now() < deadline, "{:?}", fixture.calls());

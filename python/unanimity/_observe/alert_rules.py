@@ -88,7 +88,7 @@ class Reading:
 
     @staticmethod
     def from_engine(
-        row: dict[str, Any], outages: Iterable[tuple[str, int, str, int, str | None]] = ()
+        row: dict[str, Any], outages: Iterable[tuple[str, int, str, int, object]] = ()
     ) -> Reading:
         """Convert the engine's reading of a service or a node."""
         lost = row["lost_majority"]

@@ -299,7 +299,9 @@ impl Core {
     /// Makes the journal reject the begin records with these tickets.
     pub(crate) async fn revoke(&self, tickets: Vec<CoordinationId>) -> Result<(), EngineError> {
         let tickets = tickets.into_iter().filter(is_ticket);
-        try_join_all(tickets.map(|ticket| self.record_empty(revocation(ticket)))).await.map(drop)
+        try_join_all(tickets.map(|ticket| self.record_empty(revocation(ticket), true)))
+            .await
+            .map(drop)
     }
 
     fn leave_behind(&self, id: &CoordinationId, grants: &[Grant]) {

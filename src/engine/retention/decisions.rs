@@ -10,24 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::answer_of;
-use crate::consensus::{Begin, Consensus};
+use crate::consensus::Begin;
 use crate::engine::clock::Clock;
 use crate::engine::error::EngineError;
+use crate::journal::StoredCoordination;
 use crate::journal::removal::{Removal, whole_of};
-use crate::journal::{Journal, StoredCoordination};
 use crate::model::request::CoordinationRequest;
 
+use super::round::{Purpose, Round};
 use super::{PAGE, had_ended};
 
-/// One removal from the journal and the consensus service.
-pub(super) struct Decisions<'a> {
-    pub(super) journal: &'a dyn Journal,
-    pub(super) consensus: Option<&'a dyn Consensus>,
-    /// Whether to continue with the journal alone if the consensus service is unavailable.
-    pub(super) is_optional: bool,
-}
-
-impl Decisions<'_> {
+impl Round {
     /// Like [`Removal::remove`], but also removes the decisions. `found` includes the `requests`.
     pub(super) async fn remove(
         &mut self,
@@ -42,29 +35,30 @@ impl Decisions<'_> {
             .iter()
             .filter(|it| self.consensus.is_some() && chosen.contains(&it.request.id))
             .partition(|it| had_ended(it, until) && whole_of(&it.request).is_none());
-        self.forget(&certain).await?;
-        let removed = removal.remove(self.journal, requests, age).await?;
+        self.forget_decisions(&certain).await?;
+        let removed = removal.remove(&*self.journal, requests, age).await?;
         for some in others.chunks(PAGE).filter(|_| removed > 0) {
             let ids = some.iter().map(|it| it.request.id.clone()).collect();
             let gone = answer_of(|reply| self.journal.find_unknown(ids, reply)).await?;
             let gone: Vec<_> =
                 some.iter().copied().filter(|it| gone.contains(&it.request.id)).collect();
-            self.forget(&gone).await?;
+            self.forget_decisions(&gone).await?;
         }
         Ok(removed)
     }
 
     /// Removes the decisions of these finished coordinations.
-    pub(super) async fn forget(
+    pub(super) async fn forget_decisions(
         &mut self,
         ended: &[&StoredCoordination],
     ) -> Result<(), EngineError> {
         for some in ended.chunks(PAGE) {
-            let Some(consensus) = self.consensus else { break };
+            let Some(consensus) = self.consensus.clone() else { break };
             let begin = |it: &StoredCoordination| Begin::new(self.journal.cluster(), it.created_at);
             let begins = some.iter().map(|it| (it.request.id.clone(), begin(it))).collect();
             match answer_of(|reply| consensus.forget(begins, reply)).await {
-                Err(error) if self.is_optional => {
+                // An operator can continue with the journal alone.
+                Err(error) if self.purpose != Purpose::Retention => {
                     tracing::warn!(%error, "old decisions stay in the cluster");
                     self.consensus = None;
                 }

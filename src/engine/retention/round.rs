@@ -23,7 +23,6 @@ use crate::model::workflow::dispatcher::workflow_of;
 use crate::participants::{EndedCoordination, ParticipantError};
 use crate::protocol::rewind::{NoteChange, Notes};
 
-use super::decisions::Decisions;
 use super::turn::Turn;
 use super::{ORPHANED_RETENTION, PAGE, Removed, had_ended};
 use crate::engine::clock::Clock;
@@ -31,10 +30,8 @@ use crate::engine::core::Core;
 use crate::engine::error::EngineError;
 use crate::engine::{NamedStore, known};
 
-/// How long a caller waits for a store, or for another round.
+/// The longest wait for a store, or for another round.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long an automatic round waits for another one, which does much the same work.
-pub(super) const WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Why coordinations are removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,9 +48,9 @@ pub(super) enum Purpose {
 pub(super) struct Round {
     core: Weak<Core>,
     stores: Vec<NamedStore>,
-    journal: Arc<dyn Journal>,
-    consensus: Option<Arc<dyn Consensus>>,
-    purpose: Purpose,
+    pub(super) journal: Arc<dyn Journal>,
+    pub(super) consensus: Option<Arc<dyn Consensus>>,
+    pub(super) purpose: Purpose,
     /// It removes the coordinations that had finished by this time.
     pub(super) until: Timestamp,
     turn: Turn,
@@ -69,7 +66,9 @@ pub(super) struct Round {
 impl Round {
     pub(super) fn new(core: &Core, purpose: Purpose, age: Duration) -> Self {
         let journal = Arc::clone(&core.ports.journal);
-        let wait = if purpose == Purpose::Retention { WAIT_MIN } else { WAIT_MAX };
+        let interval = core.ports.options.retention_interval;
+        // An automatic round gives way sooner if the next one is near.
+        let wait = if purpose == Purpose::Retention { interval.min(WAIT_MAX) } else { WAIT_MAX };
         Self {
             core: Weak::clone(&core.this),
             stores: core.ports.stores.clone(),
@@ -93,10 +92,7 @@ impl Round {
         longer: Duration,
         batch: usize,
     ) -> Result<u64, EngineError> {
-        let (journal, consensus) = (Arc::clone(&self.journal), self.consensus.clone());
-        let (until, is_optional) = (self.until, self.purpose == Purpose::Gc);
-        let mut decisions =
-            Decisions { journal: &*journal, consensus: consensus.as_deref(), is_optional };
+        let (journal, until) = (Arc::clone(&self.journal), self.until);
         let (mut began_until, mut seen, limit) = (until, HashSet::new(), batch.max(PAGE));
         let (mut removal, mut removed) = (Removal::in_batches_of(batch), 0);
         loop {
@@ -119,10 +115,12 @@ impl Round {
             // A part begins after its whole, so it is on the same page or an earlier one.
             let requests = self.clear(&fresh, &mut removal).await?;
             let age = Clock::start().now().since(until) + longer;
-            removed += decisions.remove(&mut removal, &fresh, requests, age).await?;
+            removed += self.remove(&mut removal, &fresh, requests, age).await?;
             // The journal is about to remove these, although their stores were never cleared.
-            fresh.retain(|it| !is_optional && had_ended(it, until - ORPHANED_RETENTION));
-            decisions.forget(&fresh).await?;
+            fresh.retain(|it| {
+                self.purpose == Purpose::Retention && had_ended(it, until - ORPHANED_RETENTION)
+            });
+            self.forget_decisions(&fresh).await?;
             if page.len() < limit {
                 break;
             }
@@ -158,9 +156,7 @@ impl Round {
         // A repeat must find either the request or its tombstone at all times.
         let tombstones = found.iter().filter_map(|it| it.request.to_tombstone(it.created_at));
         self.record_all(tombstones.map(|it| (it, true)).collect()).await?;
-        let consensus = self.consensus.as_deref();
-        let mut decisions = Decisions { journal: &*journal, consensus, is_optional: true };
-        let count = decisions.remove(&mut removal, &all, requests, Duration::ZERO).await?;
+        let count = self.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut removed = Removed { count, kept: Vec::new(), reserved: Vec::new() };
         for some in found.chunks(PAGE) {
             let ids = some.iter().map(|stored| stored.request.id.clone()).collect();
@@ -190,7 +186,7 @@ impl Round {
         for some in all.chunks(PAGE) {
             let core = Core::running(&self.core).ok_or(EngineError::Closed)?;
             let write = |(request, is_committed): &(CoordinationRequest, bool)| {
-                core.record_finished(request.clone(), *is_committed)
+                core.record_empty(request.clone(), *is_committed)
             };
             try_join_all(some.iter().map(write).collect::<Vec<_>>()).await?;
         }

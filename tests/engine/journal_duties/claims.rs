@@ -164,6 +164,20 @@ pub(super) fn a_deposed_owner_is_told_so(backend: &Backend) {
     assert_eq!((stored.owner, stored.epoch, stored.decision), (other, 2, None));
 }
 
+pub(super) fn a_deposed_owner_can_use_the_id_again_once_it_is_removed(backend: &Backend) {
+    let (first, second) = (backend.client(), backend.client());
+    first.put(forced("a", 1, begin(&*first.journal, "a")));
+    let adopted = Record::Adopted { owner: second.journal.instance().clone(), epoch: 2 };
+    for record in [adopted, decide(Decision::Commit), end(Decision::Commit)] {
+        let mut append = forced("a", 2, record);
+        append.epoch = 2;
+        assert!(matches!(second.put(append), Answer::Recorded));
+    }
+    assert_eq!(wait(|reply| second.journal.retain(Duration::ZERO, reply)), Ok(1));
+    let again = first.put(forced("a", 3, begin(&*first.journal, "a")));
+    assert!(matches!(again, Answer::Recorded), "{again:?}");
+}
+
 pub(super) fn only_the_owner_of_a_run_begins_its_calls(backend: &Backend) {
     let (first, second) = (backend.client(), backend.client());
     let call = |(client, epoch): (&Client, u32), name: &str, kind: CoordinationType| {

@@ -110,6 +110,8 @@ class WorkflowRun(Generic[_Result]):
         if ended.outcome is Outcome.ABORTED:
             # The run was aborted by an operator, or cancelled while it was parked.
             raise WorkflowCancelled(message, coordination_id=self.id)
+        if ended.outcome is Outcome.UNKNOWN:
+            ended.raise_for_state()
         raise TransactionFailed(message, result=ended)
 
     async def status(self) -> CoordinationResult:

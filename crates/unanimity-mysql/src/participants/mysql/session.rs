@@ -16,7 +16,7 @@ use mysql_async::{Conn, DriverError, Error, IoError, OptsBuilder};
 use tokio::time::timeout;
 
 use crate::model::ids::hex;
-use crate::participants::sql::pool::Connector;
+use crate::participants::sql::pool::{Connector, OpenError};
 
 use super::one_phase::PREFIX;
 use super::server::Server;
@@ -102,7 +102,7 @@ impl Connector for MySqlConnector {
         &self.server.label
     }
 
-    async fn open(&self) -> Result<Session, String> {
+    async fn open(&self) -> Result<Session, OpenError> {
         let opened = timeout(CONNECT_TIMEOUT, self.connect()).await;
         opened.unwrap_or_else(|_| Err("the server did not respond within 10 s".to_owned())).map_err(
             |reason| {
@@ -112,6 +112,7 @@ impl Connector for MySqlConnector {
                      database in the dsn are correct",
                     self.store, self.server.label
                 )
+                .into()
             },
         )
     }

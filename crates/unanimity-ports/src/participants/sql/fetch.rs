@@ -71,8 +71,9 @@ impl Query {
             // Another attempt to connect would only repeat the wait.
             Err(Failure::NoConnection(reason)) => (reason, !store.pool.is_closed()),
         };
-        let is_away = !self.until.is_cancelled()
-            && (is_outage || with_default_timeout(store.pool.connector.open()).await.is_err());
+        let open = async { store.pool.connector.open().await.map_err(String::from) };
+        let is_away =
+            !self.until.is_cancelled() && (is_outage || with_default_timeout(open).await.is_err());
         Err(ParticipantError { is_away, ..store.error("fetch from", &reason) })
     }
 

@@ -46,6 +46,27 @@ pub enum Purpose {
     Delivery,
 }
 
+/// Why a connection could not be opened.
+#[derive(Debug)]
+pub struct OpenError {
+    /// What has failed, and what to do.
+    pub message: String,
+    /// Whether the server has no free slot.
+    pub is_full: bool,
+}
+
+impl From<String> for OpenError {
+    fn from(message: String) -> Self {
+        Self { message, is_full: false }
+    }
+}
+
+impl From<OpenError> for String {
+    fn from(error: OpenError) -> Self {
+        error.message
+    }
+}
+
 /// Opens the connections of a pool.
 pub trait Connector: Send + Sync + 'static {
     /// A connection and its cached state.
@@ -54,11 +75,6 @@ pub trait Connector: Send + Sync + 'static {
     /// Connections above the minimum are closed after being idle for this long.
     const IDLE_MAX: Duration = Duration::from_secs(300);
 
-    /// Whether an error of [`Self::open`] says that the server has no free slot.
-    fn is_full(_: &str) -> bool {
-        false
-    }
-
     /// Describes the store in messages, such as "the `MySQL` store 'orders'".
     fn store(&self) -> &str;
 
@@ -66,7 +82,7 @@ pub trait Connector: Send + Sync + 'static {
     fn server(&self) -> &str;
 
     /// Opens a connection.
-    fn open(&self) -> impl Future<Output = Result<Self::Session, String>> + Send;
+    fn open(&self) -> impl Future<Output = Result<Self::Session, OpenError>> + Send;
 
     /// Whether a connection that has been idle for this long still works, as far as can be
     /// determined.
@@ -190,7 +206,7 @@ impl<S: Connector> Pool<S> {
                     }
                 };
                 match opened {
-                    Err(error) if S::is_full(&error) => self.rejected(&error),
+                    Err(error) if error.is_full => self.rejected(&error.message),
                     opened => return Ok((opened?, None)),
                 }
             }

@@ -75,6 +75,14 @@ impl ServerError {
         }
     }
 
+    /// Whether a server or a pooler has no free slot. Poolers have no SQLSTATE for that, so use
+    /// this only to decide whether to wait.
+    pub fn is_full(&self) -> bool {
+        let message = self.message.to_lowercase();
+        self.code == tokio_postgres::error::SqlState::TOO_MANY_CONNECTIONS.code()
+            || ["max_client_conn", "max client"].iter().any(|it| message.contains(it))
+    }
+
     /// An error that occurred while connecting.
     pub(super) fn of_connecting(message: String) -> Self {
         Self { is_connecting: true, message, ..Self::default() }
@@ -104,7 +112,8 @@ impl ServerError {
     pub(super) fn and(&self, second: Self) -> Self {
         let message =
             format!("{}; the fallback attempt also failed: {}", self.message, second.message);
-        Self { message, is_explained: self.is_explained || second.is_explained, ..second }
+        let code = if self.is_full() { &self.code } else { &second.code }.clone();
+        Self { message, code, is_explained: self.is_explained || second.is_explained, ..second }
     }
 }
 
@@ -123,13 +132,6 @@ impl From<tokio_postgres::Error> for ServerError {
     fn from(error: tokio_postgres::Error) -> Self {
         Self::new(&error)
     }
-}
-
-/// Whether the message of a failure to connect says that a server or a pooler has no free slot.
-/// Poolers have no SQLSTATE for that, so use this only to decide whether to wait.
-pub fn is_full(message: &str) -> bool {
-    let message = message.to_lowercase();
-    ["(sqlstate 53300)", "max_client_conn", "max client"].iter().any(|it| message.contains(it))
 }
 
 /// A frequently used statement.

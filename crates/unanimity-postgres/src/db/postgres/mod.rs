@@ -30,7 +30,7 @@ pub use self::address::for_libpq;
 pub use self::client::Client;
 pub use self::confirm::{confirm_visible_sql, test_write_sql};
 pub use self::connection::{
-    Connection, ConnectionOptions, ServerError, Statement, SynchronousCommit, ToStatement, is_full,
+    Connection, ConnectionOptions, ServerError, Statement, SynchronousCommit, ToStatement,
 };
 pub use self::consensus_log::ConsensusLog;
 pub use self::demand::Demand;

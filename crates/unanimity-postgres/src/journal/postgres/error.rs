@@ -8,6 +8,8 @@ use crate::journal::JournalError;
 pub(crate) enum StorageError {
     /// The connection or the server failed. A retry may succeed.
     Unavailable(String),
+    /// Like `Unavailable`, because the server has no free slot for a connection.
+    Full(String),
     /// The wait for a lock timed out. A retry may succeed, even on the same connection.
     Locked(String),
     /// The statement was sent, but no response arrived. It may have been executed.
@@ -50,7 +52,10 @@ impl StorageError {
                     format!("{found}; stop the service and restore the journal from a backup");
                 return JournalError::Damaged { path, reason };
             }
-            Self::Unavailable(message) | Self::Locked(message) | Self::NoResponse(message) => {
+            Self::Unavailable(message)
+            | Self::Full(message)
+            | Self::Locked(message)
+            | Self::NoResponse(message) => {
                 format!(
                     "{message}; check that the server is running and reachable; the journal \
                  reconnects automatically"
@@ -74,6 +79,9 @@ impl StorageError {
 
 impl From<ServerError> for StorageError {
     fn from(error: ServerError) -> Self {
+        if error.is_connecting && !error.is_refusal && error.is_full() {
+            return Self::Full(error.message);
+        }
         let ServerError { is_connecting, is_refusal, is_explained, code, message } = error;
         if is_connecting {
             return if is_refusal && is_explained {

@@ -82,7 +82,7 @@ use crate::db::instance;
 use crate::db::postgres::migration::{
     create_event_tables, create_run_tables, journal_version, migrate_journal,
 };
-use crate::db::postgres::{ConsensusLog, consensus_log, is_full};
+use crate::db::postgres::{ConsensusLog, consensus_log};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 
 const COMPONENT: &str = "the PostgreSQL journal";
@@ -190,6 +190,7 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
 fn cannot_open(label: &str, error: StorageError) -> JournalError {
     match error {
         StorageError::Unavailable(message)
+        | StorageError::Full(message)
         | StorageError::Locked(message)
         | StorageError::NoResponse(message)
         | StorageError::Refused(message)
@@ -209,7 +210,7 @@ async fn when_free<T>(inner: &Inner, connect: impl AsyncFn(&Inner) -> Result<T>)
     let until = Instant::now() + inner.options.patience;
     loop {
         match connect(inner).await {
-            Err(StorageError::Unavailable(why)) if is_full(&why) && Instant::now() < until => {}
+            Err(StorageError::Full(_)) if Instant::now() < until => {}
             connected => return connected,
         }
         tokio::time::sleep(FULL_PAUSE).await;

@@ -86,9 +86,9 @@ impl<'a> Pool<'a> {
             self.demand.record(QUERY_COST, began);
             let is_slow = began.elapsed() >= BORROWED_MAX;
             match result {
-                Err(StorageError::Unavailable(_) | StorageError::Locked(_))
-                    if is_slow && connection.is_guest() =>
-                {
+                Err(
+                    StorageError::Unavailable(_) | StorageError::Full(_) | StorageError::Locked(_),
+                ) if is_slow && connection.is_guest() => {
                     self.demand.raise_for(SLOW_FOR);
                     wanted =
                         if wanted == Wanted::Shared { Wanted::Either } else { Wanted::Dedicated };

@@ -207,6 +207,7 @@ async fn with_retries<T>(
         let is_temporary = matches!(
             error,
             StorageError::Unavailable(_)
+                | StorageError::Full(_)
                 | StorageError::Locked(_)
                 | StorageError::NoResponse(_)
                 | StorageError::Aborted

@@ -16,9 +16,11 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Error, Row};
 
 use crate::base::tasks::spawn_boxed;
-use crate::db::postgres::{Canceller, SearchPath, Server, describe, drive, rows_of, unnamed};
+use crate::db::postgres::{
+    Canceller, SearchPath, Server, ServerError, describe, drive, rows_of, unnamed,
+};
 use crate::participants::sql::generated_ids;
-use crate::participants::sql::pool::{Connector, Pool, Purpose};
+use crate::participants::sql::pool::{Connector, OpenError, Pool, Purpose};
 
 use super::client::Client;
 use super::marker;
@@ -62,10 +64,6 @@ impl Connector for PostgresConnector {
     /// Hosted servers have few connections, which other processes may be waiting for.
     const IDLE_MAX: Duration = Duration::from_secs(5);
 
-    fn is_full(error: &str) -> bool {
-        crate::db::postgres::is_full(error)
-    }
-
     fn store(&self) -> &str {
         &self.store
     }
@@ -74,7 +72,9 @@ impl Connector for PostgresConnector {
         &self.server.label
     }
 
-    async fn open(&self) -> Result<Session, String> {
+    async fn open(&self) -> Result<Session, OpenError> {
+        let failed = |message, error: &ServerError| OpenError { message, is_full: error.is_full() };
+        let unreachable = |error| failed(self.server.unreachable(&self.store, &error), &error);
         let turn = self.server.first_queries.turn().await;
         match self.server.connect_to_cancel().await {
             Ok((client, connection, canceller)) => {
@@ -82,16 +82,20 @@ impl Connector for PostgresConnector {
                 spawn_boxed(drive(connection));
                 let opened =
                     turn.run(Session::new(client, canceller, self.server.search_path())).await;
-                let opened = opened.map_err(|it| self.server.unreachable(&self.store, &it))?;
+                let opened = opened.map_err(unreachable)?;
                 let (session, capacity) = opened.map_err(|error| {
-                    format!("{} cannot use {}: {}", self.store, self.server.label, describe(&error))
+                    let (store, server) = (&self.store, &self.server.label);
+                    failed(
+                        format!("{store} cannot use {server}: {}", describe(&error)),
+                        &error.into(),
+                    )
                 })?;
                 self.server.first_queries.set_direct(session.is_direct);
                 self.prepares.store(capacity > 0, Ordering::Relaxed);
                 self.places.set_capacity(capacity);
                 Ok(session)
             }
-            Err(error) => Err(self.server.unreachable(&self.store, &error)),
+            Err(error) => Err(unreachable(error)),
         }
     }
 
