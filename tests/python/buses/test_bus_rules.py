@@ -10,7 +10,6 @@ import pytest
 from servers.event_bus_backends import KINDS, Inbox, bus_source, event, make_bus
 from unanimity import ConfigError, CoordinationService, EventBusError, MemoryStore
 from unanimity._backends.events.rabbitmq.partition import Partition
-from unanimity._backends.events.rabbitmq.subscription import Selection
 from waiting import until
 
 # The buses that store events, and keep the order across the types of a group.
@@ -88,11 +87,16 @@ async def test_only_a_repeat_is_dropped_as_a_repeat(kind, connect):
 
 
 @every_bus
-async def test_concurrent_events_with_one_id_and_several_types_all_arrive(connect):
+async def test_concurrent_events_with_one_id_and_several_types_all_arrive(kind, connect):
     async with connect() as bus:
         inbox = Inbox()
         await bus.subscribe("*", inbox)
-        events = [{**event(name, name, name), "event_id": "7"} for name in "ABCD"]
+        # RabbitMQ compares ids within a partition.
+        streams = "AAAA" if kind == "rabbitmq" else "ABCD"
+        events = [
+            {**event(it, stream, it), "event_id": "7"}
+            for it, stream in zip("ABCD", streams, strict=True)
+        ]
         await asyncio.gather(*map(bus.publish_event, events))
         assert sorted(await inbox.until(4)) == list("ABCD")
         assert len({it["event_id"] for it in inbox.seen}) == 4
@@ -106,6 +110,11 @@ async def test_a_stream_keeps_its_order_across_types_or_the_type_is_rejected(kin
         if kind == "rabbitmq":
             with pytest.raises(EventBusError, match='cannot receive "B" in order'):
                 await bus.subscribe("B", inbox, group="g")
+            async with connect() as other:
+                with pytest.raises(EventBusError, match='cannot receive "B" in order'):
+                    await other.subscribe("B", inbox, group="g")
+                await other.subscribe("A", inbox, group="g")
+                await other.subscribe("B", inbox, group="g", older_events="receive")
             return
         for name in "BC":
             await bus.subscribe(name, inbox, group="g")
@@ -225,13 +234,7 @@ async def test_an_invalid_choice_is_rejected(request):
             await bus.subscribe("A", print, older_events="receive")
 
 
-def test_the_rules_of_rabbitmq_that_need_no_server():
+def test_rabbitmq_derives_the_same_ids():
     partition = Partition("log", None, None, None)
     found = [partition._identify("7", name, offset) for offset, name in enumerate("ABAB")]
     assert found == [("7", False), (DERIVED["B"], False), ("7", True), (DERIVED["B"], True)]
-    others = [Selection("A", "g", 1, 1), Selection("C", "h", 1, 1), Selection("C", None, 1, 1)]
-    Selection("A", "g", 1, 1).check_order(others)
-    Selection("B", None, 1, 1).check_order(others)
-    Selection("B", "g", 1, 1, needs_order=False).check_order(others)
-    with pytest.raises(EventBusError, match='cannot receive "B" in order with "A"'):
-        Selection("B", "g", 1, 1).check_order(others)

@@ -295,7 +295,7 @@ def test_a_group_cannot_mix_all_types_with_a_single_type(
         async with make_bus(bus_source(kind, request)) as bus:
             inbox = Inbox()
             await bus.subscribe("A", inbox, group="some")
-            await bus.subscribe("B", inbox, group="some")
+            await bus.subscribe("B", inbox, group="some", older_events="receive")
             with pytest.raises(
                 EventBusError,
                 match='group "some" would subscribe both to all types and to a single type',

@@ -225,7 +225,6 @@ class RabbitMqEventBus(LoopBound, AsyncResource, IEventBus):
         return Subscription(event_type, group, end)
 
     async def _begin(self, member: Member) -> None:
-        member.selection.check_order(it.selection for it in self._members)
         self._members.add(member)
         try:
             await member.begin(self, self._members.discard)

@@ -69,6 +69,10 @@ class Names:
         """Return the name of the queue that records a group's subscription mode."""
         return f"{self.exchange}.groups.{_part(group)}"
 
+    def ordered_type(self, group: str) -> str:
+        """Return the name of the queue whose length limit encodes a group's first type."""
+        return f"{self.group(group)}.#type"
+
     def members(self, group: str, kind: str | None) -> str:
         """Return the name of the queue whose consumers are the members of a group."""
         return f"{self.group(group)}.{'#' if kind is None else _part(kind)}"

@@ -11,7 +11,8 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import Callable, Iterable
+import zlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,22 +60,6 @@ class Selection:
     attempts: int
     max_in_flight: int
     needs_order: bool = True
-
-    def check_order(self, others: Iterable[Selection]) -> None:
-        """Reject a group's second type, because each type has its own positions."""
-        if self.group is None or self.kind is None or not self.needs_order:
-            return
-        for other in others:
-            if (
-                other.group == self.group
-                and other.needs_order
-                and other.kind not in (None, self.kind)
-            ):
-                raise refused(
-                    f'group "{self.group}" cannot receive "{self.kind}" in order with '
-                    f'"{other.kind}" on this bus; subscribe a new group to "*", or pass '
-                    'older_events="receive" to let the two types overtake each other'
-                )
 
 
 class Member:
@@ -224,6 +209,8 @@ class Member:
                 await await_response(
                     channel.queue_declare(names.group(group), durable=True, arguments=mode)
                 )
+                if kind is not None and self.selection.needs_order:
+                    await self._claim_order(link, group, kind)
                 # Declare the first queue last, so that its existence implies that all the others
                 # exist.
                 for queue in reversed(queues):
@@ -243,6 +230,22 @@ class Member:
             ) from refusal
         except Disconnected as error:
             raise self._server.unavailable(str(error)) from error
+
+    async def _claim_order(self, link: Link, group: str, kind: str) -> None:
+        """Reject a group's second type in any process, because each type has its own positions."""
+        queue = self._server.names.ordered_type(group)
+        encoded = {"x-max-length": zlib.crc32(kind.encode()) >> 1}
+        try:
+            async with link.channel() as channel:
+                await await_response(channel.queue_declare(queue, durable=True, arguments=encoded))
+        except Refusal as refusal:
+            if refusal.code != 406:
+                raise
+            raise refused(
+                f'group "{group}" cannot receive "{kind}" in order with its other type on this '
+                'bus; subscribe a new group to "*", or pass older_events="receive" to let the '
+                "types overtake each other"
+            ) from refusal
 
     async def _handle_when_owner(self, link: Link, log: Log, positions: Any, index: int) -> None:
         """Handle a partition whenever this member owns its position."""
