@@ -233,3 +233,25 @@ def test_what_a_signal_raises_in_the_middle_of_a_step_ends_the_program(
         process.send_signal(getattr(signal, signal_name))
         process.communicate(timeout=PATIENCE)
     assert process.returncode == code
+
+
+@pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs /proc")
+def test_the_engines_threads_leave_signals_to_the_interpreter(tmp_path: Path) -> None:
+    source = """
+    import pathlib
+    from unanimity import FileStore, SqliteStore
+    async def main():
+        stores = {"rows": SqliteStore("rows.db"), "files": FileStore("files")}
+        async with CoordinationService(stores, journal="journal.db") as service:
+            async with service.transaction() as tx:
+                tx.on("rows").execute("CREATE TABLE t (n)")
+                tx.on("files").put("a", "b")
+            for path in pathlib.Path("/proc/self/task").glob("*/status"):
+                lines = path.read_text().splitlines()
+                status = dict(line.partition(":\\t")[::2] for line in lines)
+                if status["Name"].startswith("unanimity-"):
+                    print(int(status["SigBlk"], 16) >> (signal.SIGINT - 1) & 1)
+    asyncio.run(main())
+    """
+    code, output, _ = run(source, tmp_path)
+    assert (code, set(output.split())) == (0, {"1"})

@@ -15,7 +15,7 @@
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::acquire_many::{AcquireMany, SingleLocks};
@@ -25,6 +25,7 @@ use super::{
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::sync::{join_unless_current, lock};
+use crate::base::tasks::spawn_thread;
 use crate::model::lock::LockMode;
 use crate::model::time::Timestamp;
 use crate::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
@@ -247,8 +248,7 @@ impl SharedManager {
         if self.has_no_threads.load(std::sync::atomic::Ordering::SeqCst) {
             return Err(std::io::ErrorKind::WouldBlock.into());
         }
-        let thread = thread::Builder::new().name("unanimity-locks".to_owned());
-        state.timer = Some(thread.spawn(move || shared.run_timer())?);
+        state.timer = Some(spawn_thread("unanimity-locks", move || shared.run_timer())?);
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use crate::base::sync::lock;
+use crate::base::tasks::spawn_thread;
 
 type Job = Box<dyn FnOnce(Turn) + Send>;
 
@@ -138,7 +139,7 @@ impl Workers {
         }
         let queues = Arc::clone(&pool.queues);
         let name = format!("{}-{}", self.name, pool.threads.len());
-        thread::Builder::new().name(name).spawn(move || queues.work())
+        spawn_thread(name, move || queues.work())
     }
 
     #[cfg(test)]

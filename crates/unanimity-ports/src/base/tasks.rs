@@ -43,6 +43,17 @@ impl<T: Send + 'static> SpawnBoxed<T> for &mut JoinSet<T> {
     }
 }
 
+/// Starts a thread that receives no signals.
+///
+/// The system may give a signal to any thread. Python then notices it late, or not at all while its
+/// main thread is computing, so that Ctrl-C has no effect.
+pub fn spawn_thread<T: Send + 'static>(
+    name: impl Into<String>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> std::io::Result<thread::JoinHandle<T>> {
+    super::system::without_signals(|| thread::Builder::new().name(name.into()).spawn(work))
+}
+
 /// A dedicated heartbeat thread, which exits when this is dropped.
 ///
 /// The shared runtime may have only one worker. If heartbeats ran there, a busy worker could let
@@ -73,7 +84,7 @@ impl Heartbeats {
     fn try_start() -> std::io::Result<Self> {
         let (alive, gone) = oneshot::channel::<()>();
         let (sender, built) = mpsc::channel::<Runtime>();
-        thread::Builder::new().name("unanimity-heartbeats".to_owned()).spawn(move || {
+        spawn_thread("unanimity-heartbeats", move || {
             // Nothing is ever sent to `gone`. Its error only signals that the sender was dropped.
             let _ = built.recv().map(|runtime| runtime.block_on(gone));
         })?;

@@ -17,6 +17,7 @@ use super::{
     Unclaimed,
 };
 use crate::base::reply::{Lost, Reply};
+use crate::base::tasks::spawn_thread;
 
 const PUBLISHES_MAX: usize = 65_536;
 
@@ -309,8 +310,7 @@ impl Drop for Ending {
         if Handle::try_current().is_err() {
             return end();
         }
-        let thread = std::thread::Builder::new().name("unanimity-close".to_owned());
-        if let Err(error) = thread.spawn(move || end()) {
+        if let Err(error) = spawn_thread("unanimity-close", move || end()) {
             tracing::warn!(
                 %error,
                 "could not start a thread to close an event bus, so the bus was stopped without a \

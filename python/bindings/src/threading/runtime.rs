@@ -17,6 +17,8 @@ use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
 use unanimity::base::reply;
 use unanimity::base::sync::lock;
+use unanimity::base::system::without_signals;
+use unanimity::base::tasks::spawn_thread;
 use unanimity::db::{lock_file, process};
 use unanimity::engine;
 use unanimity::events::EventBus;
@@ -157,11 +159,9 @@ pub(crate) fn handle(workers: Option<usize>) -> PyResult<Handle> {
     if let Some(current) = current.as_ref() {
         return Ok(current.runtime.handle().clone());
     }
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(workers.unwrap_or(WORKERS))
-        .thread_name("unanimity-worker")
-        .enable_all()
-        .build()
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(workers.unwrap_or(WORKERS)).thread_name("unanimity-worker").enable_all();
+    let runtime = without_signals(|| builder.build())
         .map_err(|error| PyRuntimeError::new_err(format!("cannot start threads: {error}")))?;
     let handle = runtime.handle().clone();
     *current = Some(ProcessRuntime { pid, runtime });
@@ -170,7 +170,7 @@ pub(crate) fn handle(workers: Option<usize>) -> PyResult<Handle> {
 
 /// Runs blocking work on a new thread.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> PyResult<()> {
-    thread::Builder::new().name(name.to_owned()).spawn(work)?;
+    spawn_thread(name, work)?;
     Ok(())
 }
 

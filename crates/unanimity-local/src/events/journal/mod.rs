@@ -32,6 +32,7 @@ use super::request::{BusQueue, DurableBus, Ending};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system;
+use crate::base::tasks::spawn_thread;
 use crate::db::identity::{RealPath, beside};
 use crate::db::instance::{self, Instances};
 use crate::db::private;
@@ -105,8 +106,7 @@ impl JournalEventBus {
         let (queue, instances) = (Arc::new(Queue::new(label.clone())), Arc::new(instances));
         let opened = (path, connection);
         let writer = Writer::new(queue.clone(), opened, options, instances.clone(), runtime);
-        let thread = std::thread::Builder::new().name("unanimity-bus".to_owned());
-        let spawned = thread.spawn(move || writer.run()).map_err(|error| {
+        let spawned = spawn_thread("unanimity-bus", move || writer.run()).map_err(|error| {
             unavailable(format!("{error}; this process must be able to start threads"))
         })?;
         let (closing, writer) = (queue.clone(), Mutex::new(Some(spawned)));

@@ -10,6 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use super::instance::Instances;
+use crate::base::tasks::spawn_thread;
 use crate::model::ids::InstanceId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,8 +36,7 @@ impl Doorbell {
                 rung();
             }
         };
-        let thread =
-            thread::Builder::new().name("unanimity-inbox".to_owned()).spawn(listen).ok()?;
+        let thread = spawn_thread("unanimity-inbox", listen).ok()?;
         Some(Self { own: own.clone(), is_stopped, thread: Some(thread) })
     }
 }

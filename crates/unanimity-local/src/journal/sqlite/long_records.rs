@@ -9,10 +9,10 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, SendError};
-use std::thread;
 
 use super::log;
 use super::queue::Queue;
+use crate::base::tasks::spawn_thread;
 use crate::db::segments::{PreparedSegment, SegmentPreparer};
 use crate::journal::Append;
 use crate::journal::queue::Pending;
@@ -47,7 +47,7 @@ impl LongRecords {
             queue.append_prepared(pending);
         };
         // If the thread cannot start, the receiver is dropped, and the send below fails.
-        let _ = thread::Builder::new().name("unanimity-long".to_owned()).spawn(work);
+        let _ = spawn_thread("unanimity-long", work);
         if let Err(SendError(append)) = given.send(append) {
             // Fall back to letting the writer write it like any other record.
             self.queue.append_prepared(Pending::new(append));

@@ -56,7 +56,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionBehavior};
@@ -87,6 +87,7 @@ use super::{
 };
 use crate::base::clock::now;
 use crate::base::sync::{join_unless_current, lock};
+use crate::base::tasks::spawn_thread;
 use crate::db::identity::{RealPath, beside};
 use crate::db::instance::{self, Instances};
 use crate::db::private;
@@ -172,9 +173,7 @@ impl SqliteJournal {
         let long_records = log.map(|log| LongRecords::new(log.preparer(), &queue));
         let committer = Arc::new(Committer::new(writer));
         let for_thread = Arc::clone(&committer);
-        let thread = thread::Builder::new()
-            .name("unanimity-journal".to_owned())
-            .spawn(move || for_thread.run())
+        let thread = spawn_thread("unanimity-journal", move || for_thread.run())
             .map_err(|error| cannot_start(&path, &error))?;
         Ok(Self {
             cluster,

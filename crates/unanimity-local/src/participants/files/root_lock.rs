@@ -22,6 +22,7 @@ use super::disk::sync_folder;
 use super::key::METADATA_FOLDER;
 use super::takeover;
 use crate::base::system;
+use crate::base::tasks::spawn_thread;
 use crate::db::lock_file::LockFile;
 use crate::db::process;
 
@@ -221,7 +222,7 @@ impl Waiting {
             THREADS.fetch_sub(1, Ordering::Relaxed);
             let _ = sender.send(done.map(|()| file));
         };
-        match thread::Builder::new().name("unanimity-files-lock".to_owned()).spawn(wait) {
+        match spawn_thread("unanimity-files-lock", wait) {
             Ok(_) => Ok(Self::Thread(locked)),
             Err(_) => LockFile::open(path).map(Self::Poll),
         }

@@ -57,6 +57,7 @@ use crate::base::cancellation::Cancellation;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::{self, FileId};
+use crate::base::tasks::spawn_thread;
 use crate::db::sqlite as database;
 use crate::model::failure::FailureKind;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
@@ -209,10 +210,9 @@ impl SqliteStore {
         writer.has_outbox = self.outbox.is_wanted;
         writer.recover()?;
         let (requests, received) = mpsc::channel();
-        let thread = thread::Builder::new()
-            .name(format!("unanimity-sqlite-{}", self.name))
-            .spawn(move || writer.run(&received))
-            .map_err(|error| format!("cannot start its thread: {error}"))?;
+        let thread =
+            spawn_thread(format!("unanimity-sqlite-{}", self.name), move || writer.run(&received))
+                .map_err(|error| format!("cannot start its thread: {error}"))?;
         Ok(Attached { file, created_at, requests, thread, interrupter })
     }
 

@@ -187,3 +187,22 @@ pub fn die() -> ! {
     // The signal cannot be caught. The abort is a fallback for systems that forbid sending it.
     std::process::abort()
 }
+
+/// Runs `work` with signals blocked, so that the threads which it starts never receive one.
+pub fn without_signals<T>(work: impl FnOnce() -> T) -> T {
+    // Those that a thread causes itself, and that of profilers.
+    let own = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGPROF];
+    let (mut all, mut before) = (std::mem::MaybeUninit::uninit(), std::mem::MaybeUninit::uninit());
+    // SAFETY: `sigfillset` and `pthread_sigmask` initialize the two sets, which outlive the calls.
+    unsafe {
+        libc::sigfillset(all.as_mut_ptr());
+        for signal in own {
+            libc::sigdelset(all.as_mut_ptr(), signal);
+        }
+        libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), before.as_mut_ptr());
+    }
+    let result = work();
+    // SAFETY: the call above has initialized the set.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before.as_ptr(), std::ptr::null_mut()) };
+    result
+}

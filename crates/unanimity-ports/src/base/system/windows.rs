@@ -234,3 +234,8 @@ pub fn reserve(_file: &File, _bytes: u64) -> io::Result<bool> {
 pub fn is_disk_full(_: &Path) -> bool {
     false
 }
+
+/// Runs `work`. Windows delivers Ctrl-C on a thread of its own.
+pub fn without_signals<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}

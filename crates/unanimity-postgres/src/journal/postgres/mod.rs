@@ -49,7 +49,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -57,6 +57,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 pub use self::arrival::PostgresArrival;
 pub use self::backup::restore;
 pub use self::options::PostgresJournalOptions;
+use crate::base::tasks::spawn_thread;
 use crate::db::decision_table::DecisionTable;
 pub use crate::db::postgres::is_address as is_postgres;
 pub use unanimity_ports::journal::ConnectionPool;
@@ -115,9 +116,7 @@ impl PostgresJournal {
         let inner = Arc::new(Inner::at(dsn, options, COMPONENT)?);
         let (sender, opened) = mpsc::channel();
         let shared = Arc::clone(&inner);
-        let thread = thread::Builder::new()
-            .name("unanimity-journal".to_owned())
-            .spawn(move || run_thread(&shared, sender))
+        let thread = spawn_thread("unanimity-journal", move || run_thread(&shared, sender))
             .map_err(|error| JournalError::no_thread(COMPONENT, &error))?;
         let cluster = match opened.recv().unwrap_or(Err(JournalError::Closed)) {
             Err(_) if inner.is_left_unmigrated.load(Ordering::Acquire) => {

@@ -43,6 +43,7 @@ use super::{
 use crate::base::clock::now;
 use crate::base::reply::Reply;
 use crate::base::sync::{join_unless_current, lock};
+use crate::base::tasks::spawn_thread;
 use crate::cluster::{self, ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::TransactionState;
@@ -172,7 +173,7 @@ fn run_in_background(work: impl FnOnce() + Send + 'static) {
         return work();
     }
     // If the thread cannot be spawned, `work` is dropped, and its reply reports a lost response.
-    drop(std::thread::Builder::new().name("unanimity-history".to_owned()).spawn(work));
+    drop(spawn_thread("unanimity-history", work));
 }
 
 /// Computes the current state of a coordination from its records.

@@ -6,13 +6,14 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::changes::ForeignChanges;
 use super::{BATCH_BYTES_MAX, fold_records};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::spawn_thread;
 use crate::cluster::{ClusterError, QuorumLost, ReplicaListener, ReplicatedLog};
 use crate::journal::changes::begins_change;
 use crate::journal::queue::Listener;
@@ -68,8 +69,7 @@ impl Inner {
 
     pub(super) fn start(self: &Arc<Self>) -> Result<JoinHandle<()>, JournalError> {
         let inner = Arc::clone(self);
-        let thread = thread::Builder::new().name("unanimity-journal".to_owned());
-        let spawned = thread.spawn(move || inner.run());
+        let spawned = spawn_thread("unanimity-journal", move || inner.run());
         spawned.map_err(|error| JournalError::no_thread(&self.log.location(), &error))
     }
 

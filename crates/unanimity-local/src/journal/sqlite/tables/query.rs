@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::mpsc::{self, Sender};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 use rusqlite::Connection;
 use rusqlite::types::Value as SqlValue;
@@ -18,6 +18,7 @@ use rusqlite::types::Value as SqlValue;
 use super::overlay::Overlay;
 use super::{event_table, operation_table, run_table, table};
 use crate::base::sync::join_unless_current;
+use crate::base::tasks::spawn_thread;
 use crate::db::instance::Instances;
 use crate::journal::sqlite::error::{Result, StorageError};
 use crate::journal::sqlite::queue::Job;
@@ -292,12 +293,11 @@ impl Reader {
     /// Runs queries on a dedicated thread.
     pub(crate) fn spawn(connection: Connection) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Job>();
-        let thread =
-            thread::Builder::new().name("unanimity-journal-read".to_owned()).spawn(move || {
-                for job in queue {
-                    job(&connection);
-                }
-            })?;
+        let thread = spawn_thread("unanimity-journal-read", move || {
+            for job in queue {
+                job(&connection);
+            }
+        })?;
         Ok(Self { thread: Some((jobs, thread)) })
     }
 

@@ -9,13 +9,14 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::query;
 use super::table_batch::TableBatch;
 use crate::base::failpoint;
+use crate::base::tasks::spawn_thread;
 use crate::db::segments::SpareJob;
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
@@ -282,17 +283,15 @@ impl TableWriter {
         let reading = database::open_reader(file, patience).map_err(StorageError::Reopen)?;
         let (tasks, received) = mpsc::channel::<Task>();
         let queue = Arc::clone(queue);
-        let thread = thread::Builder::new().name("unanimity-tables".to_owned());
-        let thread = thread
-            .spawn(move || {
-                for task in received {
-                    if let Some(result) = tables.perform(task) {
-                        queue.report(result);
-                    }
+        let thread = spawn_thread("unanimity-tables", move || {
+            for task in received {
+                if let Some(result) = tables.perform(task) {
+                    queue.report(result);
                 }
-                tables
-            })
-            .map_err(StorageError::Thread)?;
+            }
+            tables
+        })
+        .map_err(StorageError::Thread)?;
         Ok(Self::Threaded { tasks, thread, reading })
     }
 

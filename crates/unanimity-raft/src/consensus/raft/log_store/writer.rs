@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use super::record::Record;
 use crate::base::failpoint;
 use crate::base::sync::lock;
+use crate::base::tasks::spawn_thread;
 use crate::consensus::raft::types::{Entry, LogId, Types, Vote};
 use crate::db::segments::{Batch, SegmentLog};
 
@@ -78,9 +79,7 @@ impl Writer {
             tokio::spawn(async move { while work.serve_simulated().await {} });
             return Ok(Self { shared, thread: Mutex::new(None) });
         }
-        let thread = std::thread::Builder::new()
-            .name("unanimity-raft-log".to_owned())
-            .spawn(move || while work.serve() {})?;
+        let thread = spawn_thread("unanimity-raft-log", move || while work.serve() {})?;
         Ok(Self { shared, thread: Mutex::new(Some(thread)) })
     }
 
