@@ -30,6 +30,8 @@ _OF_STORES = re.compile(r"is_volatile|prepared_list_is_exclusive|compensa(ble|ti
 _LINE_LENGTH = 100
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
+# For the name and the docstring of a method, the link to its description, and its signature there.
+_Described = dict[tuple[str, str], tuple[str, str]]
 
 
 @dataclass(frozen=True)
@@ -44,9 +46,10 @@ class Definition:
 def pages() -> dict[str, str]:
     """The text of each page, by file name."""
     texts = {}
+    described: _Described = {}
     index = ["# API reference", "", _NOTICE, "", BEGINNING, "| subject | names |", "| --- | --- |"]
     for page in PAGES:
-        parts = [f"# {page.title}", _NOTICE, page.about, *_parts_of(page)]
+        parts = [f"# {page.title}", _NOTICE, page.about, *_parts_of(page, described)]
         texts[f"{page.name}.md"] = "\n\n".join(filter(None, parts)) + "\n"
         names = dict.fromkeys(name.rpartition(".")[2] for name in page.names)
         links = ", ".join(f"[`{name}`]({page.name}.md#{name.lower()})" for name in names)
@@ -54,7 +57,7 @@ def pages() -> dict[str, str]:
     return {**texts, "README.md": "\n".join([*index, ""])}
 
 
-def _parts_of(page: Page) -> Iterator[str]:
+def _parts_of(page: Page, described: _Described) -> Iterator[str]:
     for name in page.names:
         module, _, short = name.rpartition(".")
         found = find(module, short)
@@ -75,10 +78,24 @@ def _parts_of(page: Page) -> Iterator[str]:
         methods = {key: it for key, it in public.items() if _is_method(it.node)}
         fields = [_field(key, it) for key, it in public.items() if key not in methods]
         yield "\n".join(["Members:", "", *fields]) if fields else ""
-        for key, method in methods.items():
-            yield f"### {short}.{key}"
-            yield f"```python\n{_signature(key, method.node)}\n```"
-            yield _markdown(method.doc)
+        yield from _methods(page, short, methods, described)
+
+
+def _methods(
+    page: Page, owner: str, methods: dict[str, Definition], described: _Described
+) -> Iterator[str]:
+    """Describe the methods of a class, and link to those that another class has described."""
+    links, sections = [], []
+    for name, method in methods.items():
+        signature, link = _signature(name, method.node), f"{page.name}.md#{(owner + name).lower()}"
+        first, same = described.setdefault((name, method.doc), (link, signature))
+        if first != link and same == signature:
+            links.append(f"[`{name}`]({first})")
+            continue
+        text = _markdown(method.doc) if first == link else f"See [its description]({first})."
+        sections += [f"### {owner}.{name}", f"```python\n{signature}\n```", text]
+    yield f"Shared methods: {', '.join(links)}." if links else ""
+    yield from sections
 
 
 def find(module: str, name: str) -> Definition | None:
