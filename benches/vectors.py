@@ -2,7 +2,7 @@
 
     python benches/vectors.py [--store chroma] [--count 400] [--journal file] [--form doubles]
 
-It needs the packages of `requirements-clients.txt`. Each run has a new process, and writes one
+It needs the packages of `requirements/clients.txt`. Each run has a new process, and writes one
 vector first. Processor time and memory are those of that process, without a journal's servers. The
 size of the data is four bytes per number.
 """

@@ -73,7 +73,7 @@ def set_up() -> None:
 
 def install(wheel: Path) -> None:
     """Install the wheel and the test tools into the Windows Python."""
-    pins = (ROOT / "requirements-test.txt").read_text(encoding="utf-8")
+    pins = (ROOT / "requirements/test.txt").read_text(encoding="utf-8")
     tools = re.findall(r"^(?:pytest|hypothesis)\S*", pins, re.M)
     pip = [ROOT / "target" / "venv" / "bin" / "uv", "pip", "install", "--quiet"]
     platform = ["--python-platform=windows", f"--python-version={VERSION}", f"--target={PACKAGES}"]

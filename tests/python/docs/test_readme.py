@@ -50,7 +50,8 @@ def test_every_command_exists(command: str) -> None:
     tool, _, rest = command.partition(" ")
     word = rest.split()[0] if rest else ""
     if tool == "make":
-        targets = re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), re.M)
+        rules = "".join(it.read_text() for it in [ROOT / "Makefile", *ROOT.glob("make/*.mk")])
+        targets = re.findall(r"^([a-z][\w-]*):", rules, re.M)
         assert word in targets
     elif tool == "unanimity":
         assert word in verbs()

@@ -52,7 +52,7 @@ class Entry:
     keyword: str = ""
     """An expression for pytest's `-k`."""
     clients: tuple[str, ...] = ()
-    """Python packages beyond those of `requirements-dev.txt`."""
+    """Python packages beyond those of `requirements/dev.txt`."""
     engine: str = ""
     """A filter of nextest for the engine's tests."""
 

@@ -6,7 +6,7 @@ The gate runs the tests that are not marked `long`. `make test-long` runs in par
 the gate runs every fifth case, and the part `python` runs all.
 
 `make test` leaves the integration tests to `make test-integrations`. They need more than
-`requirements-test.txt`, PostgreSQL and ZooKeeper. Each test belongs to exactly one of the two
+`requirements/test.txt`, PostgreSQL and ZooKeeper. Each test belongs to exactly one of the two
 commands, whatever is installed: a test of `make test` that needs more fails.
 """
 
