@@ -24,7 +24,7 @@ def test_its_programs_run_and_print_what_is_shown(
 ) -> None:
     places = {"REDIS_URL": redis.fresh_url(), "MYSQL_DSN": mariadb.database_with(SHOP)}
     programs = programs_of(TEXT)
-    assert len(programs) == len(places)
+    assert len(programs) == len(places) + 1
     for number, (program, shown) in enumerate(programs):
         folder = tmp_path / str(number)
         folder.mkdir()
