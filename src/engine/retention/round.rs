@@ -19,6 +19,7 @@ use crate::model::notes::WORKFLOWS_STORE;
 use crate::model::outcome::TransactionState;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::model::workflow::dispatcher::workflow_of;
 use crate::participants::{EndedCoordination, ParticipantError};
 use crate::protocol::rewind::{NoteChange, Notes};
@@ -154,7 +155,8 @@ impl Round {
             return Err(EngineError::Store { store: store.to_string(), error });
         }
         // A repeat must find either the request or its tombstone at all times.
-        let tombstones = found.iter().filter_map(|it| it.request.to_tombstone(it.created_at));
+        let erased = found.iter().filter(|it| !is_empty(&it.request));
+        let tombstones = erased.filter_map(|it| it.request.to_tombstone(it.created_at));
         self.record_all(tombstones.map(|it| (it, true)).collect()).await?;
         let count = self.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut removed = Removed { count, kept: Vec::new(), reserved: Vec::new() };
@@ -203,7 +205,7 @@ impl Round {
             && match self.purpose {
                 Purpose::Retention => false,
                 Purpose::Gc => self.clears_itself(request, store),
-                Purpose::Erasure => true,
+                Purpose::Erasure => !is_empty(request) || self.clears_itself(request, store),
             }
     }
 
@@ -318,6 +320,11 @@ impl Round {
         }
         cleared
     }
+}
+
+/// Whether a request has no content to erase, like those of [`Round::stand_in`].
+fn is_empty(request: &CoordinationRequest) -> bool {
+    request.operations.is_empty() && matches!(&request.metadata, Value::Map(it) if it.is_empty())
 }
 
 /// A request's stores, without workflows and their inbox, which keep nothing outside the journal.

@@ -461,7 +461,9 @@ async def test_an_id_stays_in_use_until_a_store_that_was_left_out_has_forgotten_
             assert done.returncode == 0 and "1 coordination is kept" in done.stdout
         else:
             async with CoordinationService({}, journal=journal) as eraser:
-                await Internals(eraser).call_engine(Coordinator.remove, ["plain", "remembered"])
+                ids = ["plain", "remembered"]
+                for expected in ((2, [], ["remembered"]), (0, ["remembered"], [])):
+                    assert await Internals(eraser).call_engine(Coordinator.remove, ids) == expected
             assert "ann" not in str([it.metadata for it in await service.history()])
         assert (await service.coordinate_transaction(request("plain", "left"))).success
         again = request("remembered", "right")
