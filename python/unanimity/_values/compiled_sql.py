@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 
 class CompiledSql(str):
     """A statement that knows how to convert the rows that it returns. It is stored as a str."""
 
-    converters: Mapping[str, Callable[[Any], Any]]
+    converters: dict[str, Callable[[Any], Any]]
     """For each returned column, the function from its recorded value to SQLAlchemy's."""
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -139,6 +139,7 @@ class _AnyOperations:
     def __getattr__(self, method: str) -> Callable[..., str]:
         def call(*args: Any, **kwargs: Any) -> str:
             built: list[tuple[str, dict[str, Any]]] = []
+            args = tuple(list(it) if isinstance(it, Iterator) else it for it in args)
             for kind in _kinds_of_operations():
                 with suppress(Exception):
                     getattr(kind(lambda *it: built.append(it) or ""), method)(*args, **kwargs)  # type: ignore[func-returns-value]
@@ -153,7 +154,11 @@ class _AnyOperations:
 
     def _fit(self, built: tuple[str, dict[str, Any]]) -> int:
         """Return 3 if the history has this operation, less for a similar one, and else 0."""
-        (operation,) = for_stores([{"type": built[0], **built[1]}], "the transaction")
+        try:
+            (operation,) = for_stores([{"type": built[0], **built[1]}], "the transaction")
+        except InvalidRequest:
+            # Only a SQL store turns a SQLAlchemy statement into a value that can be recorded.
+            return -1
         similar = [it for it in self._recorded if it.keys() - {"store"} == operation.keys()]
         is_recorded = any(is_same(it, {"store": it["store"], **operation}) for it in similar)
         has_statement = any(it.get("statement") == operation.get("statement") for it in similar)

@@ -1,5 +1,6 @@
 """A SQLAlchemy statement has the same effect in a store as in SQLAlchemy's own execution."""
 
+import asyncio
 import enum
 import itertools
 import random
@@ -21,7 +22,9 @@ from unanimity import (
     Saga,
     durable,
 )
+from unanimity.cli import main
 from unanimity.stores import SqliteStore
+from unanimity.testing import replay_histories
 from waiting import until
 
 ROUTES = ("block", "request", "step")
@@ -96,7 +99,7 @@ def generated(rng, id):
         "mood": rng.choice(list(Mood)),
         "doc": rng.choice([{"a": [1, text()]}, [1.5, None], text(), 7, True, sa.JSON.NULL]),
         "secret": text(),
-        "ref": uuid.UUID(int=rng.getrandbits(128)),
+        "ref": uuid.UUID(int=rng.getrandbits(128), version=4),
         "at": datetime(2030, 1, 2) + timedelta(seconds=rng.randrange(10**7)),
         "day": date(2030, 1, rng.randrange(1, 29)),
         "clock": time(rng.randrange(24), 4, 5),
@@ -268,10 +271,23 @@ async def test_a_saga_uses_a_result_and_is_compensated(served):
     assert [it.who for it in served.content()] == ["ANN"]
 
 
+async def test_the_rows_of_a_query_are_converted(served):
+    await run(served, "block", sa.insert(notes).values(id=1, doc={"a": 1}), None)
+    rows = await run(served, "step", sa.select(Note.mood, Note.doc).with_for_update(), None)
+    assert rows == [{"mood": Mood.SAD, "doc": {"a": 1}}]
+
+
+async def test_only_a_sql_store_takes_a_statement(served):
+    with pytest.raises(InvalidRequest, match="only for a SQL store"):
+        served.service.transaction().add("other", "execute", statement=sa.delete(notes))
+
+
 @durable.workflow
 async def stamp(who: str) -> str:
     async with durable.transaction() as tx:
         tx.on("rows").execute(sa.insert(stamped).values(who=who))
+        tx.on("rows").executemany(sa.insert(notes), ({"id": it} for it in range(2)))
+        tx.add("rows", "execute", statement=sa.delete(notes))
     return await durable.receive("go")
 
 
@@ -290,6 +306,9 @@ async def test_a_workflow_replays_although_its_defaults_differ(request, engine_o
         handle = second.get_workflow("run")
         await handle.send("go", "done")
         assert await handle.result() == "done"
+    journal, histories = str(tmp_path / "journal.db"), str(tmp_path / "histories.jsonl")
+    await asyncio.to_thread(main, ["export", "--histories", histories, "--journal", journal])
+    assert replay_histories(histories, [stamp]) == ["run"]
     assert len(content(engine, stamped)) == 1
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from functools import cache, partial
 from types import SimpleNamespace
@@ -43,6 +44,8 @@ _PLAIN_TYPES = (
     types.String,
     types.BINARY,
     types.VARBINARY,
+    # Like a driver, a store returns the text of a type that it does not know.
+    types.UserDefinedType,
 )
 # PostgreSQL's ids of the types, by which SQLAlchemy chooses a number's conversion.
 _TYPE_IDS = {"float8": 701, "numeric": 1700}
@@ -106,7 +109,7 @@ def _compile(statement: Any, parameters: object, dialect: Any) -> dict[str, Any]
         return {"statement": str(compiled)}
     columns = _returned_columns(compiled)
     if len(rows) > 1 and columns:
-        _reject("has RETURNING and several rows of parameters; pass the rows to its values()")
+        _reject("is a query or has RETURNING, with several rows of parameters; use its values()")
     if len(rows) > 1 and (compiled.post_compile_params or compiled.literal_execute_params):
         _reject("has in_() and several rows of parameters; add one statement for each row")
     values = [compiled.construct_params(row, escape_names=False) for row in rows]
@@ -118,7 +121,11 @@ def _compile(statement: Any, parameters: object, dialect: Any) -> dict[str, Any]
         converters = {**converters, **expanded.processors}
     bound = [[_bound(row[it], converters.get(it), dialect) for it in names] for row in values]
     sql = CompiledSql(text)
-    sql.converters = {name: _converter(name, kind, dialect) for name, kind in columns.items()}
+    sql.converters = {}
+    for name, kind in columns.items():
+        # A query is mostly run for its locks, so its columns may have any type.
+        with suppress(InvalidRequest) if statement.is_select else nullcontext():
+            sql.converters[name] = _converter(name, kind, dialect)
     is_many = is_many and len(rows) != 1
     fields: dict[str, Any] = {"statement": sql, "parameters": bound if is_many else bound[0]}
     fields["many"] = is_many
@@ -160,7 +167,10 @@ def _rows(statement: Any, parameters: object) -> list[_Row]:
     if entity is not None and statement.is_insert:
         mapper = sqlalchemy.inspect(entity)
         if mapper.polymorphic_on is not None or mapper.version_id_col is not None:
-            _reject("has parameters for a class with inheritance or a version; use its values()")
+            _reject(
+                "has parameters for a class with inheritance or a version; pass them to values(), "
+                "together with the discriminator and the version, or enlist the session"
+            )
         rows = [_columns_of_attributes(mapper, row) for row in rows]
     elif entity is not None and rows is parameters:
         _reject("would change objects by their primary keys; use the table, with bindparam()")
@@ -228,11 +238,9 @@ def _has_reference(value: object) -> bool:
 
 
 def _returned_columns(compiled: Any) -> dict[str, Any]:
-    """Return the type of each column of a RETURNING clause, by name."""
-    if compiled.statement.is_select:
-        return {}
+    """Return the type of each column of a query or a RETURNING clause, by name."""
     columns = {it.keyname: it.type for it in compiled._result_columns}
-    if len(columns) < len(compiled._result_columns):
+    if len(columns) < len(compiled._result_columns) and not compiled.statement.is_select:
         _reject("returns two columns with one name; give one of them a label()")
     return columns
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..._base.log import logger
+from ..._exceptions import InvalidRequest
 from ..._runtime.blocking import async_of
 from ..._types import CoordinationRequest, CoordinationResult
 from ..._values.compiled_sql import CompiledSql
@@ -25,11 +26,16 @@ def sql_operations(add: AddOperation, dialect: str) -> SqlOperations:
 
 def with_sql_text(fields: Any, dialect: str | None) -> Any:
     """Return an operation's fields with its statement, and its compensation's, as SQL text."""
-    if dialect is None or not _has_statement(fields):
+    if not _has_statement(fields):
         return fields
+    if dialect is None:
+        raise InvalidRequest(
+            "a SQLAlchemy statement can be compiled only for a SQL store that this process has; "
+            "for any other store, pass the SQL as text"
+        )
     from .alchemy import compiled_fields
 
-    if _is_statement(fields.get("statement")):
+    if is_statement(fields.get("statement")):
         fields = {**fields, **compiled_fields(fields, dialect)}
     if "compensation" in fields:
         fields = {**fields, "compensation": with_sql_text(fields["compensation"], dialect)}
@@ -87,11 +93,12 @@ def convert_rows(request: CoordinationRequest, result: CoordinationResult) -> No
 
 def _has_statement(fields: object) -> bool:
     return isinstance(fields, dict) and (
-        _is_statement(fields.get("statement")) or _has_statement(fields.get("compensation"))
+        is_statement(fields.get("statement")) or _has_statement(fields.get("compensation"))
     )
 
 
-def _is_statement(value: object) -> bool:
+def is_statement(value: object) -> bool:
+    """Whether a value is a statement of SQLAlchemy."""
     if value is None or isinstance(value, str):
         return False
     sql = sys.modules.get("sqlalchemy.sql")

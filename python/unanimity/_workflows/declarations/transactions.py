@@ -23,7 +23,7 @@ from ..._exceptions import InvalidRequest, InvalidUse
 from ..._stores import is_async
 from ..._stores.names import name_in, offered_by
 from ..._stores.operations import add_to
-from ..._stores.sql.statements import dialect_of, with_sql_text
+from ..._stores.sql.statements import is_statement
 from ..._types import CoordinationRequest, CoordinationType
 from ..._values.operation_id import OperationId
 from ..._values.recording import WORKFLOWS
@@ -83,8 +83,10 @@ class Collected:
         """Add an operation of a store. Nothing changes until the block ends."""
         stores = current_run("durable.transaction()").stores
         name = name_in(stores, store)
-        if "statement" in fields:
-            fields = with_sql_text(fields, dialect_of(stores[name]))
+        if is_statement(fields.get("statement")):
+            # The store compiles it. In a replay test, its stand-in does.
+            id: str = offered_by(stores, name, self._add).add(type, **fields)
+            return id
         return self._add(name, type, fields)
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:

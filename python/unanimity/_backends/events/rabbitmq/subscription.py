@@ -244,7 +244,7 @@ class Member:
             raise refused(
                 f'group "{group}" cannot receive "{kind}" in order with its other type on this '
                 'bus; subscribe a new group to "*", or pass older_events="receive" to let the '
-                "types overtake each other"
+                f"types overtake each other (if the other is no longer used, delete {queue})"
             ) from refusal
 
     async def _handle_when_owner(self, link: Link, log: Log, positions: Any, index: int) -> None:
