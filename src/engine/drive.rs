@@ -362,6 +362,7 @@ impl EngineState {
             Effect::Publish(event) => {
                 core.publish(event, self.table.get(key).map(|entry| &**entry.machine.request()));
             }
+            Effect::FollowUp => self.begin_follow_ups(core, key),
             Effect::CopyDecision(decision) => self.copy_decision(core, key, decision),
             Effect::Run(effect) => self.run_effect(core, key, effect),
             Effect::Alert { message } => self.alert(core, key, message),

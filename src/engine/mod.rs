@@ -224,6 +224,10 @@ impl Coordinator {
             Ok(mut request) => {
                 let (store, enlisted) = enlisted.unzip();
                 if let Some(store) = &store {
+                    // Its only operations may run after the commit.
+                    if request.has_follow_ups() && !request.stores.contains(store) {
+                        request.stores.push(store.clone());
+                    }
                     request.set_last_resource(store);
                 }
                 if let Some((request, waiter)) = self.core.admit_fields(request, waiter) {
@@ -324,5 +328,6 @@ fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationRe
         is_unreported: true,
         lock_error: None,
         results: Vec::new(),
+        follow_ups: Vec::new(),
     }
 }

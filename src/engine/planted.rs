@@ -33,6 +33,8 @@ pub enum Bug {
     NeverStepsAside,
     /// A round of retention removes an id that a slower one has yet to clear from a store.
     ClearsOutOfTurn,
+    /// A transaction finishes before the journal has its follow-ups.
+    EndsBeforeFollowUps,
 }
 
 thread_local! {

@@ -64,6 +64,8 @@ pub(crate) enum Hold {
     JournalUnreachable = 2,
     /// The machine is receiving results that are written together.
     GatheringResults = 4,
+    /// The journal has yet to confirm the follow-ups of a commit.
+    FollowUps = 128,
 }
 
 /// How far the journal and the stores have followed a state machine.

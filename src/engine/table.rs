@@ -89,6 +89,8 @@ pub(crate) struct Entry {
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
     /// permit.
     pub(crate) is_nested: bool,
+    /// The number of its follow-ups that have been submitted, but not confirmed.
+    pub(crate) unrecorded_follow_ups: usize,
     /// Whether it is a choreographed saga whose stores are all in this closing service.
     pub(crate) has_local_hops: bool,
     /// Whether one of those hops cannot finish here.
@@ -130,6 +132,7 @@ impl Entry {
             queued_keys: None,
             recorded_at: None,
             is_nested: false,
+            unrecorded_follow_ups: 0,
             gathered: Vec::new(),
             permit: Permit::None,
             is_begun: false,

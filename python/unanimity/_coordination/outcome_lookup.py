@@ -19,7 +19,7 @@ from .._base.workflow_names import RUN_KEY
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.attempt import CURRENT
-from .._types import CoordinationResult, Outcome
+from .._types import CoordinationResult, Outcome, TransactionState
 from .._values.tracebacks import RemoteTraceback
 from .transactions.retry_attempts import attempt_id, is_later_attempt
 
@@ -140,7 +140,30 @@ async def end_for_caller(service: ServiceCore, coordination_id: str) -> Coordina
         number += 1
     if not result.success:
         await add_recorded_cause(service, result)
+    elif "_follow_ups" in vars(result):
+        await _wait_for_follow_ups(service, result)
     return result
+
+
+async def _wait_for_follow_ups(service: ServiceCore, result: CoordinationResult) -> None:
+    """Wait for the operations with `after_commit`, and note in the result if one is not done."""
+    for id in vars(result)["_follow_ups"]:
+        try:
+            later = await service._end_of(id)
+        except InvalidRequest as error:
+            # It was recorded before its transaction finished, so it has finished and was removed.
+            if error.code != "request.not_found":
+                raise
+            continue
+        if not later.success:
+            # The transaction has committed nevertheless.
+            if later.code == "eventual.parked":
+                result.final_state, result.code = TransactionState.COMMITTING, later.code
+            else:
+                result.code = "transaction.dropped"
+            result.error_message = f"the transaction has committed, but in '{id}': {later.error_message}"
+            result.operations_completed -= later.operations_failed
+            result.operations_failed += later.operations_failed
 
 
 async def status_for_caller(

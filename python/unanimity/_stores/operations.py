@@ -42,6 +42,7 @@ __all__ = [
 COMMON_FIELDS = frozenset(
     {
         "access",
+        "after_commit",
         "compensation",
         "depends_on",
         "key",

@@ -36,7 +36,7 @@ pub struct Explanation {
 pub struct StorePart {
     /// The store's name.
     pub store: StoreName,
-    /// `last resource`, `prepared`, `only reads`, `nothing to do`, or `steps`.
+    /// `last resource`, `prepared`, `only reads`, `nothing to do`, `after commit`, or `steps`.
     pub role: &'static str,
     /// The number of operations for this store.
     pub operations: usize,
@@ -89,8 +89,16 @@ impl Core {
             };
             StorePart { store: store.clone(), role, operations }
         };
-        let stores: Vec<StorePart> = request.stores.iter().enumerate().map(part).collect();
+        let mut stores: Vec<StorePart> = request.stores.iter().enumerate().map(part).collect();
         let (plan, why) = self.plan_of(request, &stores, choice.why);
+        for follow_up in request.follow_ups() {
+            stores.extend(follow_up.stores.iter().map(|store| StorePart {
+                store: store.clone(),
+                role: "after commit",
+                operations: follow_up.operations_of(store).count(),
+            }));
+            self.check_follow_up(follow_up)?;
+        }
         let locks = self.planned_locks(request);
         let locks = locks.iter().map(|lock| format!("{} {}", lock.mode, lock.resource)).collect();
         Ok(Explanation { plan, why, stores, locks })

@@ -44,11 +44,12 @@ fn refuse_for(request: &CoordinationRequest, waiter: Waiter, reason: Reason) {
         id: request.id.clone(),
         outcome,
         duration_ms: 0,
-        stores: request.stores.clone(),
+        stores: request.all_stores(),
         is_repeated: false,
         is_unreported: true,
         lock_error: None,
         results: Vec::new(),
+        follow_ups: Vec::new(),
     }));
 }
 
@@ -197,6 +198,9 @@ impl EngineState {
         if let Err(refusal) = core.choose_last_resource(&mut submission.request) {
             return core.refresh_usage_or_reject(submission, refusal);
         }
+        if let Err(refusal) = self.admit_follow_ups(core, &mut submission) {
+            return refuse(&submission.request, submission.waiter, refusal.code, refusal.message);
+        }
         core.note_reversible_pivot(&mut submission.request);
         core.note_stores(&mut submission.request);
         let Submission {
@@ -207,7 +211,7 @@ impl EngineState {
             Err(refusal) => return refuse(&request, waiter, refusal.code, refusal.message),
         };
         let paused = request.stores.iter().find_map(|it| Some((it, core.pauses.of(it)?)));
-        if let Some((store, message)) = paused {
+        if let Some((store, message)) = paused.filter(|_| request.follows().is_none()) {
             let failure = Some(Failure::from(FailureKind::Outage).in_store(store));
             return refuse_for(
                 &request,

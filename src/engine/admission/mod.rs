@@ -2,6 +2,7 @@
 
 pub mod explain;
 mod fields;
+mod follow_ups;
 pub(super) mod intake;
 pub(super) mod key_queues;
 pub(super) mod key_reads;

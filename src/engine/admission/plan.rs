@@ -61,7 +61,10 @@ impl Core {
         request: &Arc<CoordinationRequest>,
         epoch: u32,
     ) -> Result<Coordination, Refusal> {
-        self.check_stores(request)?;
+        // A follow-up was checked with its transaction, and must begin in whichever process ends that.
+        if request.follows().is_none() {
+            self.check_stores(request)?;
+        }
         self.check_types(request)?;
         let assignment = self.assignment(request, self.ports.journal.instance().clone(), epoch);
         let now = self.clock.now();
@@ -219,7 +222,7 @@ impl Core {
         }
     }
 
-    fn check_stores(&self, request: &CoordinationRequest) -> Result<(), Refusal> {
+    pub(super) fn check_stores(&self, request: &CoordinationRequest) -> Result<(), Refusal> {
         if !request.needs_stores_here() || request.is_dispatcher() {
             return Ok(());
         }

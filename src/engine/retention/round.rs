@@ -265,21 +265,21 @@ impl Round {
     }
 
     /// Selects the coordinations that had finished in time. A hop may need compensation while its
-    /// choreographed saga is open, so it is cleared together with the saga.
+    /// choreographed saga is open, so it is cleared together with the saga. An open transaction
+    /// would run its follow-ups again if they were gone.
     async fn due<'a>(
         &self,
         found: &[&'a StoredCoordination],
     ) -> Result<Vec<&'a StoredCoordination>, JournalError> {
         let mut due: Vec<_> =
             found.iter().copied().filter(|it| had_ended(it, self.until)).collect();
-        let roots: BTreeSet<_> = due.iter().filter_map(|it| it.request.root.clone()).collect();
+        let root = |it: &StoredCoordination| it.request.root.clone().or(it.request.follows());
+        let roots: BTreeSet<_> = due.iter().filter_map(|it| root(it)).collect();
         if !roots.is_empty() {
             let read = |reply| self.journal.find_states(roots.into_iter().collect(), reply);
             let mut sagas = answer_of(read).await?;
             sagas.retain(|saga| !had_ended(saga, self.until));
-            due.retain(|it| {
-                sagas.iter().all(|saga| it.request.root.as_ref() != Some(&saga.request.id))
-            });
+            due.retain(|it| root(it).is_none_or(|id| sagas.iter().all(|it| it.request.id != id)));
         }
         Ok(due)
     }

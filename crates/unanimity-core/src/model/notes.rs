@@ -11,6 +11,7 @@
 
 use super::ids::{CoordinationId, StoreName};
 use super::privacy::{OWNERS_KEY, PRIVATE_KEY};
+use super::request::after_commit::AFTER_COMMIT_KEY;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, TIMEOUT_MAX};
 use super::trace::is_trace_key;
 use super::value::Value;
@@ -119,6 +120,7 @@ pub(crate) fn is_internal_key(key: &str) -> bool {
         || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY, RESTORE_KEY].contains(&key)
         || key == TIME_PARAMETER_KEY
         || key == MESSAGES_KEY
+        || key == AFTER_COMMIT_KEY
         || [REVERSIBLE_PIVOT_KEY, REFERENCES_KEY, STORES_KEY].contains(&key)
         || key == UNDOABLE_KEY
 }

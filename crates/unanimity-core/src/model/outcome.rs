@@ -269,6 +269,8 @@ pub struct CoordinationResult {
     pub lock_error: Option<Box<LockError>>,
     /// The results of the steps of a saga that has committed, by operation id.
     pub results: Vec<(String, Value)>,
+    /// The coordinations that run its operations with `after_commit`.
+    pub follow_ups: Vec<CoordinationId>,
 }
 
 /// One store's part in a coordination, for histories and timelines.

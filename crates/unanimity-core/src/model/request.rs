@@ -3,6 +3,7 @@
 //! Invariants: every operation targets a participating store, store names and operation ids are
 //! unique, and the timeout is at least one microsecond.
 
+pub mod after_commit;
 mod form;
 
 use std::collections::HashSet;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::after_commit::{AFTER_COMMIT_KEY, FOLLOWS_KEY};
 use super::ids::{CoordinationId, StoreName};
 use super::named_enum;
 use super::notes::{LAST_RESOURCE_KEY, RUN_KEY, WORKFLOW_KEY, is_internal_key};
@@ -152,7 +154,7 @@ impl CoordinationRequest {
         if !matches!(parts.metadata, Value::Map(_)) {
             return Err(Invalid(format!("metadata must be a dict, got {}", parts.metadata.kind())));
         }
-        for key in [HOP_KEY, LAST_RESOURCE_KEY] {
+        for key in [HOP_KEY, LAST_RESOURCE_KEY, AFTER_COMMIT_KEY, FOLLOWS_KEY] {
             if parts.metadata.get(key).is_some() {
                 return Err(Invalid(format!(
                     "metadata key '{key}' is reserved by unanimity; use another key"
@@ -165,6 +167,8 @@ impl CoordinationRequest {
         if kind == CoordinationType::EventSourcing {
             let events = std::mem::take(&mut request.operations).into_iter();
             request.operations = events.map(|it| request.with_subject(&it).unwrap_or(it)).collect();
+        } else if kind == CoordinationType::TwoPhaseCommit {
+            request.set_aside_after_commit()?;
         }
         Ok(request)
     }
@@ -246,6 +250,8 @@ impl CoordinationRequest {
             "the number of operations"
         } else if let Some(index) = pairs.position(|(one, two)| !one.is_same_work(&two)) {
             return Some(format!("operations[{index}]"));
+        } else if !self.has_same_follow_ups(other) {
+            "the operations with 'after_commit'"
         } else if self.consistency != other.consistency && self.root.is_none() {
             // A hop's level follows from its saga. Up to 0.5.0, a compensation had "session".
             "consistency_level"

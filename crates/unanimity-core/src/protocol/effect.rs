@@ -47,6 +47,8 @@ pub enum Effect {
     /// Copy the decision of a coordination with a last resource to the consensus service. Nothing
     /// depends on the copy, and there is no response.
     CopyDecision(Decision),
+    /// Begin the request's follow-ups. Subsequent effects wait until the journal has them all.
+    FollowUp,
     /// Call a store.
     Call {
         /// The index of the store in the request.

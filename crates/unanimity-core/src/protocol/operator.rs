@@ -86,6 +86,11 @@ pub enum Rejection {
     )]
     Held,
     #[error(
+        "it has operations with 'after_commit', which only a service can begin; start one with \
+         this journal, and resolve the coordination while that runs"
+    )]
+    HasFollowUps,
+    #[error(
         "none of its operations is waiting for an operator; the next service that opens the \
          journal will resume the coordination"
     )]
@@ -222,6 +227,7 @@ fn for_commit(
             Decision::Commit if is_held(stored) => {
                 return Err(Rejection::Held);
             }
+            Decision::Commit if request.has_follow_ups() => return Err(Rejection::HasFollowUps),
             Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
             Decision::Abort => (OutcomeKind::Aborted, TransactionState::Aborted),
         };

@@ -1,7 +1,8 @@
 //! Removes finished coordinations with their parts, for erasure, retention and `gc`.
 //!
-//! The parts of a workflow run are its transactions and children, and those of a choreographed saga
-//! are its hops. A part need not repeat the data of the whole, so only the whole leads to it.
+//! The parts of a workflow run are its transactions and children, those of a choreographed saga are
+//! its hops, and those of a transaction are its follow-ups.
+//! A part need not repeat the data of the whole, so only the whole leads to it.
 //! Invariant: a coordination is removed only after all of its parts are gone. An interrupted
 //! removal can therefore be repeated. The link to a run's rerun is a part that is removed only
 //! together with the run, which could otherwise be rerun a second time.
@@ -30,7 +31,12 @@ pub fn is_erasure_note(request: &CoordinationRequest) -> bool {
 /// The run or the choreographed saga that a request is a part of.
 pub fn whole_of(request: &CoordinationRequest) -> Option<CoordinationId> {
     let run = |key: &str| CoordinationId::new(request.metadata.get(key)?.as_text()?).ok();
-    request.root.clone().or_else(|| run(RUN_KEY)).or_else(|| run(ORIGINAL_KEY))
+    request
+        .root
+        .clone()
+        .or_else(|| run(RUN_KEY))
+        .or_else(|| run(ORIGINAL_KEY))
+        .or_else(|| request.follows())
 }
 
 /// Whether a store would mistake a new coordination for this one, unless it is cleared. It removes
@@ -53,7 +59,8 @@ pub async fn with_parts(
     while !level.is_empty() {
         let has_parts = |it: &&StoredCoordination| {
             let is_choreographed = it.request.kind == CoordinationType::SagaChoreography;
-            it.completed_at.is_some() && (is_choreographed || it.request.is_workflow_run())
+            let is_whole = it.request.is_workflow_run() || it.request.has_follow_ups();
+            it.completed_at.is_some() && (is_choreographed || is_whole)
         };
         let wholes = level.iter().filter(has_parts).map(|it| &it.request);
         let wholes: HashMap<_, _> = wholes.map(|it| (it.id.clone(), it.incarnation())).collect();

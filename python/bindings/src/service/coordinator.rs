@@ -21,6 +21,7 @@ use unanimity::engine::{self, EngineError, Found, RecoveryReport, Waiter};
 use unanimity::journal::JournalStatus;
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::outcome::{CoordinationResult, Decision, Outcome};
+use unanimity::model::request::after_commit::is_after_commit;
 use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
@@ -729,7 +730,7 @@ impl Coordinator {
     ) -> PyResult<Option<Submission>> {
         let engine = self.engine.get(py)?;
         let read = request_parts(submission.request.bind(py), budget, Some(&**engine));
-        let (mut parts, operations) = match read {
+        let (mut parts, mut operations) = match read {
             Ok(read) => read,
             Err(Unreadable::Excessive(_, LimitExceeded::Work)) => return Ok(Some(submission)),
             Err(Unreadable::Excessive(id, LimitExceeded::Size)) => {
@@ -746,6 +747,10 @@ impl Coordinator {
         let Submission { context, enlisted, future, trace, .. } = submission;
         if !trace.is_empty() {
             traces::add_trace_headers(&mut parts.metadata, trace);
+        }
+        // The engine sets these aside, after which the positions no longer match.
+        if let Some(first) = parts.operations.iter().position(is_after_commit) {
+            operations.truncate(first);
         }
         let is_nested = is_in_step(context.bind(py))?;
         let attachment: Attachment = Arc::new(Caller::new(context, operations));

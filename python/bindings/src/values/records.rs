@@ -56,6 +56,10 @@ pub(crate) fn result(
             results.set_item(id, from_value(py, value)?)?;
         }
     }
+    if !result.follow_ups.is_empty() {
+        let ids: Vec<&str> = result.follow_ups.iter().map(CoordinationId::as_str).collect();
+        made.setattr(intern!(py, "_follow_ups"), ids)?;
+    }
     if let Some(cause) = cause {
         made.setattr(intern!(py, "_cause"), cause)?;
     }

@@ -433,7 +433,9 @@ impl Eventual {
         effects: &mut Vec<Effect>,
     ) {
         let work = Work::Execute;
-        let is_new = !self.is_rebuilt && self.lifecycle.request().root.is_none();
+        // Hops and follow-ups may begin in another process than the one that has checked them.
+        let request = self.lifecycle.request();
+        let is_new = !self.is_rebuilt && request.root.is_none() && request.follows().is_none();
         let failure = failure.for_new(is_new).at(&self.lifecycle.request().operations[step]);
         let failure = self.progress[step].note_traceback(Work::Execute, failure);
         let retries = self.plan.steps[step].retries;

@@ -55,6 +55,8 @@ named_enum! {
         Data = "data",
         /// The metadata of an event.
         Metadata = "metadata",
+        /// Whether it runs after the commit instead of voting.
+        AfterCommit = "after_commit",
     }
 }
 
@@ -82,7 +84,7 @@ pub fn treatment(field: Field, kind: CoordinationType) -> Treatment {
         (F::Store | F::Type | F::OperationId, _)
         | (F::Stream | F::ExpectedVersion | F::Data | F::Metadata, EventSourcing)
         | (F::On | F::Emits, SagaChoreography)
-        | (F::Key | F::Resource | F::Access, TwoPhaseCommit)
+        | (F::Key | F::Resource | F::Access | F::AfterCommit, TwoPhaseCommit)
         | (F::Key | F::Resource | F::MaxRetries | F::TimeoutSeconds, EventualConsistency)
         | (
             F::Key
@@ -95,11 +97,11 @@ pub fn treatment(field: Field, kind: CoordinationType) -> Treatment {
             SagaOrchestration | SagaChoreography,
         )
         | (F::Pivot, SagaOrchestration) => Honoured,
-        (_, EventSourcing) | (F::Compensation | F::DependsOn | F::Pivot, EventualConsistency) => {
-            Rejected
-        }
+        (_, EventSourcing)
+        | (F::AfterCommit, SagaOrchestration | SagaChoreography)
+        | (F::Compensation | F::DependsOn | F::Pivot, EventualConsistency) => Rejected,
         (F::Stream | F::ExpectedVersion | F::Data | F::Metadata | F::On | F::Emits, _) => Passed,
-        (F::Access, EventualConsistency)
+        (F::Access | F::AfterCommit, EventualConsistency)
         | (F::Pivot, SagaChoreography)
         | (
             F::MaxRetries | F::TimeoutSeconds | F::Compensation | F::DependsOn | F::Pivot,
@@ -125,6 +127,7 @@ pub fn check_new(
             continue;
         }
         check_timeout(request, operation)?;
+        check_after_commit(request, operation)?;
         if request.kind == CoordinationType::TwoPhaseCommit {
             check_order(operation, &request.operations[index + 1..])?;
         } else if request.kind.is_saga() {
@@ -162,7 +165,9 @@ fn entries_of(body: &Value) -> impl Iterator<Item = (&str, &Value)> {
 /// Whether a field asks for nothing, or is the package's own.
 fn is_inert(name: &str, value: &Value) -> bool {
     match (name, value.plain()) {
-        (_, Value::Null) | ("listed_as", _) | ("pivot", Value::Bool(false)) => true,
+        (_, Value::Null) | ("listed_as", _) | ("pivot" | "after_commit", Value::Bool(false)) => {
+            true
+        }
         ("depends_on", Value::List(steps)) => steps.is_empty(),
         ("access", Value::Text(access)) => access == "write",
         _ => name.starts_with("unanimity."),
@@ -221,6 +226,17 @@ fn check_timeout(request: &CoordinationRequest, operation: &Operation) -> Result
             "but a two-phase commit has one timeout; set the timeout_seconds of the request instead"
         }
         _ => return Ok(()),
+    };
+    Err(rejection(operation, name, problem))
+}
+
+fn check_after_commit(request: &CoordinationRequest, operation: &Operation) -> Result<(), Invalid> {
+    let name = Field::AfterCommit.as_str();
+    let problem = match operation.body.get(name) {
+        None | Some(Value::Null | Value::Bool(false)) => return Ok(()),
+        Some(Value::Bool(true)) if !request.kind.is_saga() => return Ok(()),
+        Some(Value::Bool(true)) => "which a saga does not support; make it a step after the pivot",
+        Some(_) => "which must be True or False",
     };
     Err(rejection(operation, name, problem))
 }

@@ -89,6 +89,9 @@ impl TwoPhase {
                 recorded.is_none() && (decision == Decision::Abort || self.are_all_in_favor()),
                 "a proposal precedes the decision, and one to commit needs every vote",
             ),
+            Effect::FollowUp => {
+                require(recorded == Some(Decision::Commit), "only a commit has follow-ups")
+            }
             Effect::CopyDecision(copy) => {
                 require(recorded == Some(copy), "a copy agrees with the recorded decision")
             }

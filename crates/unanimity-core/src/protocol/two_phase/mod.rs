@@ -236,6 +236,9 @@ impl TwoPhase {
         self.call_next_single_writer(now, &mut effects);
         if self.is_one_phase() {
             self.propose_commit(now, &mut effects);
+        } else if self.participants.is_empty() {
+            // All operations follow the commit.
+            effects.append(&mut self.vote_for(now));
         }
         effects
     }
@@ -306,7 +309,9 @@ impl TwoPhase {
         } else if self.last.is_some() {
             self.lifecycle.apply(Rule::AllVotedCommitPropose);
             self.propose_commit(now, &mut effects);
-        } else if self.participants.iter().all(ParticipantState::is_read_only) {
+        } else if self.participants.iter().all(ParticipantState::is_read_only)
+            && !self.lifecycle.request().has_follow_ups()
+        {
             self.lifecycle.apply(Rule::AllReadOnly);
             self.lifecycle.decision = Some(Decision::Commit);
             let has_result = self.lifecycle.request().has_own_result();
@@ -575,7 +580,7 @@ impl TwoPhase {
                 self.lifecycle.apply(Rule::ResolvedDelivery);
                 self.settle_unresponsive_stores(standing, reason, &mut effects);
                 self.lifecycle.reason = Some(stated_reason);
-                self.lifecycle.end(now, self.view(), Durability::Forced, &mut effects);
+                self.end(now, Durability::Forced, &mut effects);
             }
             (State::Heuristic, Some(standing)) => {
                 if standing != decision {
@@ -585,7 +590,7 @@ impl TwoPhase {
                 self.lifecycle.apply(Rule::ResolvedHeuristic);
                 self.settle_unresponsive_stores(decision, reason, &mut effects);
                 self.lifecycle.reason = Some(stated_reason);
-                self.lifecycle.end(now, self.view(), Durability::Forced, &mut effects);
+                self.end(now, Durability::Forced, &mut effects);
             }
             (_, Some(standing)) => {
                 return Err(ProtocolError::contradicts(standing, decision));
@@ -782,7 +787,7 @@ impl TwoPhase {
                 });
             }
             self.lifecycle.apply(Rule::HeuristicRepaired);
-            self.lifecycle.end(now, self.view(), Durability::Lazy, effects);
+            self.end(now, Durability::Lazy, effects);
         } else if self.participants.iter().all(ParticipantState::is_settled) {
             self.end_if_settled(now, effects);
         } else {
@@ -802,7 +807,17 @@ impl TwoPhase {
         }
         let committed = self.lifecycle.state == State::Committing;
         self.lifecycle.apply(if committed { Rule::CommitDone } else { Rule::AbortDone });
-        self.lifecycle.end(now, self.view(), Durability::Lazy, effects);
+        self.end(now, Durability::Lazy, effects);
+    }
+
+    /// Finishes the coordination. After a commit, its follow-ups take their places first, so that
+    /// they are in the order of the locks, and a crash cannot lose them.
+    fn end(&mut self, now: Timestamp, durability: Durability, effects: &mut Vec<Effect>) {
+        let view = self.view();
+        if view.outcome.is_success() && self.lifecycle.request().has_follow_ups() {
+            effects.push(Effect::FollowUp);
+        }
+        self.lifecycle.end(now, view, durability, effects);
     }
 
     fn call_due_deliveries(

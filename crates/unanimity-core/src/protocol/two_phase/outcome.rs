@@ -313,12 +313,14 @@ impl TwoPhase {
             });
             u32::try_from(counts.sum::<usize>()).unwrap_or(u32::MAX)
         };
+        let later = self.lifecycle.request().after_commit().len();
+        let all = || count(&|_| true).saturating_add(u32::try_from(later).unwrap_or(u32::MAX));
         match kind {
-            OutcomeKind::Committed if self.lifecycle.state == State::Ended => (count(&|_| true), 0),
+            OutcomeKind::Committed if self.lifecycle.state == State::Ended => (all(), 0),
             OutcomeKind::Committed => {
                 (count(&|participant| participant.delivery == Delivery::Done), 0)
             }
-            OutcomeKind::Aborted => (0, count(&|_| true)),
+            OutcomeKind::Aborted => (0, all()),
             OutcomeKind::Heuristic => (
                 count(&|participant| participant.delivery == Delivery::Done),
                 count(&|participant| participant.has_contradicted),

@@ -446,6 +446,7 @@ impl StepsRunner {
             }
             Effect::Release => "release".to_owned(),
             Effect::Propose { decision } => format!("propose {}", decision.as_str()),
+            Effect::FollowUp => unreachable!("only two-phase commit has follow-ups"),
             Effect::CopyDecision(_) => unreachable!("only two-phase commit has a last resource"),
             Effect::ReadDecision => "read decision".to_owned(),
             Effect::Run(_) => unreachable!("only a workflow run has this effect"),

@@ -325,6 +325,7 @@ impl TwoPhaseRunner {
             }
             Effect::Release => "release".to_owned(),
             Effect::Propose { decision } => format!("propose {}", decision.as_str()),
+            Effect::FollowUp => "follow up".to_owned(),
             Effect::CopyDecision(decision) => format!("copy {}", decision.as_str()),
             Effect::ReadDecision => "read decision".to_owned(),
             Effect::Call { participant, call, timeout } => {
