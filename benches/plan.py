@@ -975,6 +975,20 @@ WORKLOADS = (
         ),
         server="database",
     ),
+    *(
+        Workload(
+            f"after-commit-{journal}",
+            f"A row and its audit event, with a {journal} journal",
+            (
+                Subject("after_commit", "cases.after_commit", "the event is an operation"),
+                Subject("outbox", "cases.after_commit", "a second statement writes the event"),
+            ),
+            callers=(1, 64),
+            server="database",
+            journal=journal,
+        )
+        for journal in ("file", "postgres", "cluster")
+    ),
     Workload(
         "w5",
         "Decisions in a cluster of three nodes, with fsync",

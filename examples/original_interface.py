@@ -3,8 +3,9 @@
     python examples/original_interface.py [--keep] [POSTGRES_URL ZOOKEEPER_HOSTS [WORK]]
 
 It starts both servers on loopback, unless you name your own (with an empty database), and three
-services. They run one coordination of each type. Then the leader is killed during a commit, and
-after that all nodes. Both commits complete, and the stores are checked.
+services. They run one coordination of each type, and store a memory with its vector, its audit
+event and a cache invalidation, until a quota is reached. Then the leader is killed during a commit,
+and after that all nodes. Both commits complete, and the stores are checked.
 
 With --keep, the deployment keeps running, with a stalled commit, for original_interface.ipynb.
 """
@@ -21,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,10 +30,13 @@ from typing import Any
 import local_servers
 
 from unanimity import (
+    CoordinationConfig,
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
+    FileStore,
     JournalError,
+    PostgresStore,
     PrepareRequest,
     PrepareResult,
     TransactionState,
@@ -60,6 +65,11 @@ TRY_AGAIN = (
     "transaction.aborted.locks_unavailable",
     "request.journal_unavailable",
 )
+TABLE = "CREATE TABLE IF NOT EXISTS memories (owner text, name text, PRIMARY KEY (owner, name))"
+INSERT = """
+    INSERT INTO memories SELECT $1::text, $2::text
+    WHERE (SELECT count(*) FROM memories WHERE owner = $1::text) < 1
+"""
 SUCCESS = SimpleNamespace(status="SUCCESS")
 
 
@@ -105,6 +115,40 @@ class Store:
         (self.folder / event.data["name"]).touch()
 
 
+class Cache:
+    """Stores one file per key. It cannot vote, and need not."""
+
+    store_name = "cache"
+
+    async def execute_operation(self, request: Any) -> SimpleNamespace:
+        """Invalidate a key."""
+        Path("cache", request.operation["key"]).unlink(missing_ok=True)
+        return SUCCESS
+
+
+async def remember(service: CoordinationService, owner: str, name: str) -> HTTPStatus:
+    """Handle an HTTP request that stores a memory. Each owner may have only one."""
+    # The key makes the requests of one owner take turns, so the count stays true until the commit.
+    row = {"key": owner, "statement": INSERT, "parameters": [owner, name], "expect_rows": 1}
+    event = {"stream": f"audit-{owner}", "data": {"name": name}}
+    operations: list[dict[str, Any]] = [
+        {"store": "rows", "type": "execute", "operation_id": "quota", **row},
+        {"store": "vectors", "type": "put", "key": name, "value": json.dumps([0.6, 0.8])},
+        {"store": "audit", "type": "remembered", **event, "after_commit": True},
+        {"store": "cache", "type": "invalidate", "key": owner, "after_commit": True},
+    ]
+    kind, stores = CoordinationType.TWO_PHASE_COMMIT, [it["store"] for it in operations]
+    result = await service.retry(CoordinationRequest(name, kind, stores, operations, 120, "strong"))
+    if result.success:
+        return HTTPStatus.CREATED
+    failure = result.failure
+    if failure is None or failure.is_temporary:
+        return HTTPStatus.SERVICE_UNAVAILABLE
+    if (failure.kind, failure.operation_id) == ("condition", "quota"):
+        return HTTPStatus.PAYMENT_REQUIRED
+    return HTTPStatus.INTERNAL_SERVER_ERROR
+
+
 def request_of(name: str, kind: CoordinationType) -> CoordinationRequest:
     """Add `name` to both stores. All requests lock the same key."""
     operations: list[dict[str, Any]] = [
@@ -122,12 +166,22 @@ def request_of(name: str, kind: CoordinationType) -> CoordinationRequest:
 
 
 async def serve(node_id: str) -> None:
-    """Run one node. It reads "TYPE NAME" or "wait NAME", and prints the final state."""
-    stores = {name: Store(name) for name in STORES}
+    """Run one node. It reads "TYPE NAME", "remember NAME" or "wait NAME", and prints the result."""
+    rows = PostgresStore(str(CoordinationConfig.from_yaml("config.yaml").journal), "rows")
+    stores: dict[str, Any] = {name: Store(name) for name in (*STORES, "audit")}
+    stores |= {"rows": rows, "vectors": FileStore("vectors", "vectors"), "cache": Cache()}
     async with CoordinationService.from_config("config.yaml", stores, node_id=node_id) as service:
         print("ready", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             verb, name = line.split()
+            if verb == "remember":
+                async with service.transaction() as tx:
+                    tx.on(rows).execute(TABLE)
+                status = await remember(service, "ada", name)
+                # Only this demonstration waits for the event and the invalidation.
+                await service.wait_for(name)
+                print(status.value, status.phrase, flush=True)
+                continue
             if verb == "wait":
                 state = await final_state(service, name)
             else:
@@ -228,6 +282,13 @@ def demonstrate(work: Path, nodes: list[str], keep: bool) -> None:
             process = processes[nodes[number % len(nodes)]]
             send(process, kind.value, kind.value)
             print(f"{kind.value}: {response_of(process)}")
+        for name in ("tea", "coffee"):
+            (work / "cache" / "ada").touch()
+            send(process, "remember", name)
+            status = response_of(process)
+            found = [store for store in ("vectors", "audit") if (work / store / name).exists()]
+            cache = "kept" if (work / "cache" / "ada").exists() else "invalidated"
+            print(f"remember {name}: HTTP {status}; in {found}; cache {cache}")
         victim = processes.pop(wait_until(leader, "a leader"))
         commit_halfway(work, victim, "failover")
         victim.kill()
@@ -273,7 +334,7 @@ def main(
             zookeeper = cleanup.enter_context(local_servers.zookeeper())
         work = Path(folder).resolve()
         nodes = [f"127.0.0.1:{port}" for port in local_servers.free_ports(3)]
-        for store in STORES:
+        for store in (*STORES, "audit", "cache"):
             (work / store).mkdir(parents=True)
         values = {"database": database, "nodes": nodes, "zookeeper": zookeeper}
         config = CONFIG.format(**{key: json.dumps(value) for key, value in values.items()})

@@ -161,7 +161,9 @@ async def _wait_for_follow_ups(service: ServiceCore, result: CoordinationResult)
                 result.final_state, result.code = TransactionState.COMMITTING, later.code
             else:
                 result.code = "transaction.dropped"
-            result.error_message = f"the transaction has committed, but in '{id}': {later.error_message}"
+            result.error_message = (
+                f"the transaction has committed, but in '{id}': {later.error_message}"
+            )
             result.operations_completed -= later.operations_failed
             result.operations_failed += later.operations_failed
 

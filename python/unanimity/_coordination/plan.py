@@ -21,7 +21,8 @@ class StorePart:
     `role` is "prepared", "only reads", "nothing to do" or "last resource". The last resource is a
     store that commits without preparing, after the other stores have prepared. The transaction
     commits if that store's commit succeeds. In a coordination that has no prepare phase, such as a
-    saga, the role is "steps".
+    saga, the role is "steps". A store's operations that have `after_commit` are listed separately,
+    with the role "after commit".
 
     Attributes:
         store: The name of the store.

@@ -953,6 +953,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         service has not started that request yet. If you have passed the id to the `retry` method,
         which can make several attempts, `wait_for` returns the result of the last attempt.
 
+        It also waits for a transaction's operations that have `after_commit`. If one of them is
+        parked, the result has `success`, and the code "eventual.parked".
+
         Args:
             coordination_id: The id of a request or a workflow run.
             timeout: The number of seconds to wait, or None to wait indefinitely. The coordination

@@ -322,7 +322,7 @@ impl Followers {
                 caller.waiter.send(Err(EngineError::NotFound { id: id.to_string() }));
                 continue;
             }
-            let stores = caller.submitted.map(|(request, _)| request.stores.clone());
+            let stores = caller.submitted.map(|(request, _)| request.all_stores());
             let stores = stores.unwrap_or_else(|| result.stores.clone());
             caller.waiter.send(Ok(CoordinationResult { stores, ..result.clone() }));
         }
@@ -388,6 +388,7 @@ pub(crate) fn lost_result(id: &CoordinationId) -> CoordinationResult {
         is_unreported: false,
         lock_error: None,
         results: Vec::new(),
+        follow_ups: Vec::new(),
     }
 }
 

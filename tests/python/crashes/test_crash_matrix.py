@@ -22,7 +22,7 @@ import pytest
 
 from crash.armed import run_armed
 from crash.heir import BEHIND
-from crash.points import CASES, Case, describe
+from crash.points import AFTER_COMMIT, CASES, Case, describe
 from crash.world import STORES, World
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
@@ -219,6 +219,7 @@ Afterwards
 | forward | the transaction is on its way to a commit |
 | abort | a store has refused, and the transaction is being undone |
 | forward, again in recovery | a second process is killed during the recovery |
+| after_commit | an event and a change must follow each committed row once, and no other |
 | heuristic | a store contradicts the decision; the transaction waits for manual action |
 | blind | a Python store cannot list its prepared transactions |
 | a hasty store | a store answers before the journal's record is on disk |
@@ -229,13 +230,13 @@ Afterwards
 def printed() -> str:
     """Render the documentation page."""
     paths: dict[str, dict[str, None]] = {}
-    for case in CASES:
+    for case in (*CASES, *AFTER_COMMIT):
         place, _, store = case.point.rpartition(":")
         point = describe(f"{place}:x" if store in STORES else case.point)
         blind = ", blind" if case.index == "blind" else ""
         paths.setdefault(point, {})[case.path + blind] = None
     rows = [f"| {point} | {'; '.join(on)} |" for point, on in paths.items()]
-    count = f"{len(CASES)} kills, each with some of the stores; all hold."
+    count = f"{len(CASES) + len(AFTER_COMMIT)} kills, each with some of the stores; all hold."
     return "\n".join(
         [_INTRODUCTION, count, "", "| the process dies | paths |", "| --- | --- |", *rows, ""]
     )

@@ -329,6 +329,8 @@ def needed_by(request: CoordinationRequest) -> tuple[set[str], tuple[str, ...]]:
     operations = request.operations if isinstance(request.operations, list) else []
     if enum_value(request.coordination_type) == "two_phase_commit":
         # An operation that runs after the commit takes no lock.
-        operations = [it for it in operations if not (isinstance(it, dict) and it.get("after_commit"))]
+        operations = [
+            it for it in operations if not (isinstance(it, dict) and it.get("after_commit"))
+        ]
     names, prefixes = resources_of(enum_value(request.coordination_type), operations)
     return set(names), tuple(prefixes)

@@ -203,6 +203,20 @@ def _of_locks() -> list[Case]:
 
 CASES = [*_of_records(), *_of_stores(), *_of_recovery(), *_of_locks()]
 
+# The second transaction writes the fourth begin record, and its follow-ups the next two.
+AFTER_COMMIT = [
+    *(
+        Case(f"{when}:{kind}", "after_commit", count=count)
+        for when in _RECORDS
+        for kind, count in (("begin", 4), ("begin", 5), ("decision", 2), ("end", 2), ("end", 4))
+    ),
+    *(
+        Case(point, "after_commit, again in recovery", count=1, first="after_record:decision#2")
+        for point in ("before_record:begin", "after_record:begin", "before_record:end")
+    ),
+]
+"""The kills of test_after_commit_kills.py."""
+
 
 def describe(point: str) -> str:
     """Describe the state at this crash point, for the printed table."""

@@ -9,6 +9,7 @@
 //!
 //! Read `world` first. Invariant: the same seed produces a byte-identical trace.
 
+mod after_commit_test;
 mod checks;
 mod clients;
 mod dependencies;

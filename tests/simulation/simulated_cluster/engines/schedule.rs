@@ -51,7 +51,7 @@ pub(super) fn play(world: &mut World) {
     schedule.resources = network.pick(&[2, 8, 1_000]);
     while network.now() < FAULTS_END_AT && !network.has_failed() {
         if network.chance(2) {
-            schedule.new_work(count);
+            schedule.new_work(count, world.has_follow_ups);
         }
         if network.chance(2) && !schedule.works.is_empty() {
             let back = network.below(schedule.works.len().min(RECENT));
@@ -106,12 +106,13 @@ impl Schedule {
         self.planned.push((at, Box::new(action)));
     }
 
-    fn new_work(&mut self, processes: usize) {
+    fn new_work(&mut self, processes: usize, has_follow_ups: bool) {
         let network = Arc::clone(&self.network);
         let (transaction, saga, delivery) = (Kind::Transaction, Kind::Saga, Kind::Delivery);
         let kind =
             network.pick(&[transaction, transaction, saga, saga, delivery, delivery, Kind::Run]);
         let mut work = Work::new(&format!("c{}", self.works.len()), kind);
+        work.has_follow_up = has_follow_ups && kind == transaction;
         if kind != Kind::Run {
             work.fate =
                 network.pick(&[Fate::Succeeds, Fate::Succeeds, Fate::IsRefused, Fate::Parks]);
@@ -163,6 +164,8 @@ impl Schedule {
             match news {
                 // No client has requested the list of dropped work.
                 News::Adopted(id) | News::Orphaned(id) if id == queue_id(DROPPED) => {}
+                // Nor has any client requested a follow-up.
+                News::Orphaned(id) if !world.ids.contains(&id) && world.has_follow_ups => {}
                 News::Adopted(id) => self.redrive(world, id),
                 News::Orphaned(id) => {
                     let work = self.works.iter().find(|work| work.id == id).unwrap().clone();

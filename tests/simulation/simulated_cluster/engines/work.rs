@@ -43,6 +43,8 @@ pub(super) struct Work {
     /// The resource that it locks, or its ordering key.
     pub(super) resource: String,
     pub(super) timeout_seconds: f64,
+    /// Whether a transaction also writes its variant under [`later_key`], after its commit.
+    pub(super) has_follow_up: bool,
 }
 
 fn map(entries: Vec<(&str, Value)>) -> Value {
@@ -57,7 +59,8 @@ impl Work {
             Kind::Run => ("session", 1e6),
         };
         let (resource, id) = (id.to_owned(), CoordinationId::new(id).unwrap());
-        Self { id, variant: 0, kind, fate: Fate::Succeeds, consistency, resource, timeout_seconds }
+        let (fate, has_follow_up) = (Fate::Succeeds, false);
+        Self { id, variant: 0, kind, fate, consistency, resource, timeout_seconds, has_follow_up }
     }
 
     /// Returns a different request with the same id.
@@ -81,6 +84,15 @@ impl Work {
         };
         if is_refused {
             operations.push(self.operation(STORES[0], "check", ("exists", Value::Bool(false))));
+        }
+        if self.has_follow_up {
+            operations.push(map(vec![
+                ("store", STORES[0].into()),
+                ("type", "put".into()),
+                ("key", later_key(&self.id).as_str().into()),
+                ("value", self.variant.into()),
+                ("after_commit", Value::Bool(true)),
+            ]));
         }
         let mut metadata = vec![("variant", self.variant.into())];
         metadata.extend((self.fate == Fate::Parks).then_some(("parks", Value::Bool(true))));
@@ -106,6 +118,10 @@ impl Work {
         }
         map(entries)
     }
+}
+
+pub(super) fn later_key(id: &CoordinationId) -> CoordinationId {
+    CoordinationId::new(&format!("{id}.later")).unwrap()
 }
 
 pub(super) fn variant_of(request: &CoordinationRequest) -> i64 {

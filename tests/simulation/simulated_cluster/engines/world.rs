@@ -44,6 +44,8 @@ pub(super) struct World {
     pub(super) separate: Option<(usize, Arc<Cluster>)>,
     /// Set if the locks and the decisions are not in the journal's cluster.
     pub(super) dependencies: Option<Arc<Dependencies>>,
+    /// Whether the transactions of `schedule` have an operation with `after_commit`.
+    pub(super) has_follow_ups: bool,
     /// The nodes of crashed processes, whose proposals are still in flight.
     dead_nodes: Vec<Arc<Node>>,
     starts: u32,
@@ -93,6 +95,7 @@ impl World {
             workflows: Workflows::new(Arc::clone(&network), Arc::clone(&cluster)),
             separate: None,
             dependencies: None,
+            has_follow_ups: false,
             network,
             cluster,
             by_hand,
@@ -193,6 +196,9 @@ impl World {
             model.tick(self);
         }
         self.workflows.tick(self);
+        if self.has_follow_ups {
+            self.check_follow_ups_are_recorded();
+        }
         self.network.in_flight.run_due(now);
         for process in self.processes.iter().flatten().filter(|process| !process.is_paused) {
             process.run(now, TICK);
@@ -266,6 +272,9 @@ impl World {
         if let Some(id) = self.ids.iter().find(is_open) {
             return Some(format!("{id} is open: {:?}", self.facts(id)));
         }
+        if let Some(id) = self.open_ids().first().filter(|_| self.has_follow_ups) {
+            return Some(format!("{id} is open"));
+        }
         let lock_server = self.dependencies.as_ref().map_or(&self.cluster, |it| &it.lock_server);
         if let Some(lock) = lock_server.leader().replica.lock_table().status(None).first() {
             return Some(format!("{} has a lock on {}", lock.requester, lock.resource));
@@ -292,6 +301,9 @@ impl World {
             return model.check_final_state();
         }
         self.workflows.check_final_state();
+        if self.has_follow_ups {
+            self.compare_follow_ups();
+        }
         let resolved = lock(&self.by_hand).resolved.clone();
         for id in self.ids.difference(&resolved) {
             let request =
