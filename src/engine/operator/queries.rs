@@ -14,6 +14,7 @@ use crate::journal::{
 };
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::request::after_commit::AFTER_COMMIT_KEY;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
@@ -67,7 +68,8 @@ pub(crate) fn results_of(
     steps().into_iter().filter_map(|it| Some((it.operation_id, it.result?))).collect()
 }
 
-/// Like [`Journal::find_states`], but with what [`found_result`] needs of a saga.
+/// Like [`Journal::find_states`], but with what [`found_result`] needs of a saga, and of a
+/// transaction with follow-ups.
 pub(crate) fn find_results(
     journal: &Arc<dyn Journal>,
     ids: Vec<CoordinationId>,
@@ -75,18 +77,20 @@ pub(crate) fn find_results(
 ) {
     let whole = Arc::clone(journal);
     let complete = reply.after(move |mut found: Vec<StoredCoordination>, reply| {
-        let sagas = found.extract_if(.., |it| {
-            it.state == TransactionState::Committed && it.request.returns_results()
+        let partial = found.extract_if(.., |it| {
+            let has_results =
+                it.state == TransactionState::Committed && it.request.returns_results();
+            has_results || it.request.metadata.get(AFTER_COMMIT_KEY).is_some()
         });
-        let sagas: Vec<_> = sagas.map(|it| it.request.id.clone()).collect();
-        if sagas.is_empty() {
+        let partial: Vec<_> = partial.map(|it| it.request.id.clone()).collect();
+        if partial.is_empty() {
             return reply.send(Ok(found));
         }
-        let merged = move |sagas: Result<Vec<StoredCoordination>, JournalError>| {
-            found.extend(sagas?);
+        let merged = move |whole: Result<Vec<StoredCoordination>, JournalError>| {
+            found.extend(whole?);
             Ok(found)
         };
-        whole.find_all(sagas, reply.from_answer(merged));
+        whole.find_all(partial, reply.from_answer(merged));
     });
     journal.find_states(ids, complete);
 }

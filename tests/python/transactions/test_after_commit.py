@@ -64,10 +64,12 @@ class Shop:
         self.rows, self.cache, self.audit = FileStore(folder / "rows", "rows"), Cache(), Audit()
 
     async def start(self, stack, stores=None, **options):
-        options |= {"journal": self.journal, "config": {"timeouts": {"drain_seconds": 0.1}}}
+        options["config"] = {"timeouts": {"drain_seconds": 0.1}}
         if self.kind == "raft":
             node = RaftConsensusService("a", self.peers, data_dir=self.folder / "node")
-            options |= {"journal": None, "consensus_service": await stack.enter_async_context(node)}
+            options["consensus_service"] = await stack.enter_async_context(node)
+        else:
+            options["journal"] = self.journal
         stores = stores or {"rows": self.rows, "cache": self.cache, "audit": self.audit}
         return await stack.enter_async_context(CoordinationService(stores, **options))
 
@@ -239,7 +241,8 @@ async def test_a_transaction_of_a_workflow_has_them(shop, stack):
 
     service = await shop.start(stack, workflows=[both])
     shop.cache.is_open.clear()
-    await asyncio.wait_for(service.workflows.run(both, id="run"), BOUND)
+    await service.start_workflow(both, id="run")
+    assert (await service.wait_for("run", BOUND)).success
     assert await appended(service) == [1, 2]
     shop.cache.is_open.set()
     for record in await service.history():

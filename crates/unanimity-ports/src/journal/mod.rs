@@ -591,7 +591,7 @@ pub trait Journal: Send + Sync {
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>);
 
     /// Like [`Journal::find_all`], for a caller that uses neither the operations, the metadata nor
-    /// the results. A journal may leave those out.
+    /// the results. A journal may leave those out, but keeps the key `unanimity.after_commit`.
     fn find_states(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
         self.find_all(ids, reply);
     }

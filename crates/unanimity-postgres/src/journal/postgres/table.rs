@@ -17,6 +17,7 @@ use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination, results};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
+use crate::model::request::after_commit::AFTER_COMMIT_KEY;
 use crate::model::time::Timestamp;
 use crate::model::value::summaries;
 use crate::protocol::lock_block::tombstones_against;
@@ -30,10 +31,16 @@ pub(crate) const COLUMNS: &str = "t.coordination_id, t.coordination_type, \
     t.steps_summary::text, t.lock_tokens, t.version, t.begun_by, t.begun_epoch, t.position, \
     (SELECT (SELECT bytes FROM (SELECT t.*) AS own) FROM (SELECT NULL::bytea AS bytes) AS absent)";
 
-/// Like [`COLUMNS`], without the operations, the metadata and their binary data.
+/// Like [`COLUMNS`], without the operations, the metadata and their binary data. The metadata only
+/// says whether a transaction may have follow-ups.
 pub(crate) static STATE_COLUMNS: LazyLock<String> = LazyLock::new(|| {
     let without_bytes = COLUMNS.split_once("(SELECT").map_or(COLUMNS, |(first, _)| first);
-    without_bytes.replace("t.operations", "'[]'").replace("t.metadata", "'{}'") + "NULL::bytea"
+    let metadata = format!(
+        r#"CASE WHEN t.coordination_type = 'two_phase_commit'
+        AND strpos(t.metadata::text, '"{AFTER_COMMIT_KEY}"') > 0
+        THEN '{{"{AFTER_COMMIT_KEY}":{{}}}}' ELSE '{{}}' END"#
+    );
+    without_bytes.replace("t.operations", "'[]'").replace("t.metadata", &metadata) + "NULL::bytea"
 });
 
 /// The column `steps_summary` of a completed run without its large result, or else NULL. It cuts
