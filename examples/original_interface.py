@@ -167,7 +167,8 @@ def request_of(name: str, kind: CoordinationType) -> CoordinationRequest:
 
 async def serve(node_id: str) -> None:
     """Run one node. It reads "TYPE NAME", "remember NAME" or "wait NAME", and prints the result."""
-    rows = PostgresStore(str(CoordinationConfig.from_yaml("config.yaml").journal), "rows")
+    database = CoordinationConfig.from_yaml("config.yaml").database.connection_string
+    rows = PostgresStore(str(database), "rows")
     stores: dict[str, Any] = {name: Store(name) for name in (*STORES, "audit")}
     stores |= {"rows": rows, "vectors": FileStore("vectors", "vectors"), "cache": Cache()}
     async with CoordinationService.from_config("config.yaml", stores, node_id=node_id) as service:

@@ -139,6 +139,7 @@ def test_the_manual_states_the_effect_of_each_reserved_field_in_each_type():
 SAMPLES = {
     **{"key": "k", "resource": "r", "access": "read", "max_retries": 1, "timeout_seconds": 60},
     **{"compensation": {"type": "undo"}, "depends_on": ["first"], "pivot": True},
+    "after_commit": True,
     **{"on": "first.completed", "emits": "done", "stream": "s", "expected_version": 1},
     **{"data": {"n": 1}, "metadata": {"n": 1}, "store": "a", "type": "do", "operation_id": "id"},
 }
