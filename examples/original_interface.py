@@ -111,8 +111,9 @@ class Store:
         return SUCCESS
 
     async def apply_event(self, event: Any) -> None:
-        """Apply an event of a stream."""
-        (self.folder / event.data["name"]).touch()
+        """Apply the events of this store's own streams. It receives all streams."""
+        if event.stream_id.startswith(self.store_name):
+            (self.folder / event.data["name"]).touch()
 
 
 class Cache:
