@@ -61,7 +61,7 @@ impl Core {
         request: &Arc<CoordinationRequest>,
         epoch: u32,
     ) -> Result<Coordination, Refusal> {
-        // A follow-up was checked with its transaction, and must begin in whichever process ends that.
+        // A follow-up was checked with its transaction, which another process may finish.
         if request.follows().is_none() {
             self.check_stores(request)?;
         }
