@@ -107,7 +107,8 @@ PAGES = (
             "unanimity",
             "Inspector "
             "History CoordinationRecord StoreRecord Timeline TimelineEntry Overview Latency "
-            "LatencyRow StuckWork RecoveryReport Comparison Difference Erasure StoreErasure",
+            "LatencyRow StoreLatency StuckWork RecoveryReport Comparison Difference Erasure "
+            "StoreErasure",
         ),
     ),
     Page(

@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from ._governance.comparison.report import Comparison, Difference
     from ._governance.erasure.eraser import Erasure, StoreErasure
     from ._observe.alerting import LogAlerting
-    from ._observe.history.latency import Latency, LatencyRow
+    from ._observe.history.latency import Latency, LatencyRow, StoreLatency
     from ._observe.history.overview import Overview
     from ._observe.history.records import CoordinationRecord, History, RecoveryReport, StoreRecord
     from ._observe.history.steps import DeadLetter, StepRecord
@@ -153,6 +153,7 @@ __all__ = [
     "Overview",
     "Latency",
     "LatencyRow",
+    "StoreLatency",
     "RecoveryReport",
     "StepRecord",
     "DeadLetter",
@@ -324,6 +325,7 @@ _LATE = {
     "Overview": "_observe.history.overview",
     "Latency": "_observe.history.latency",
     "LatencyRow": "_observe.history.latency",
+    "StoreLatency": "_observe.history.latency",
     "LockTable": "_backends.locks.views",
     "WaitGraph": "_backends.locks.views",
     "ClusterStatus": "_backends.consensus.views",

@@ -27,6 +27,7 @@ pub(crate) fn start(core: &Arc<Core>) {
     }
     core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
+    core.ports.runtime.spawn_boxed(super::operator::board::watch(Arc::downgrade(core)));
     if core.manages_runs() {
         core.ports
             .runtime

@@ -44,6 +44,7 @@ use super::error::{EngineError, EngineReply};
 use super::locks::services::Services;
 use super::monitoring::dependencies::Dependencies;
 use super::monitoring::journal_health::JournalHealth;
+use super::operator::board::Board;
 use super::operator::commands::Command;
 use super::projections::Signals;
 use super::recovery::adoption::LaterAdoptions;
@@ -180,6 +181,7 @@ pub(crate) struct Core {
     pub(crate) first_uses: std::sync::OnceLock<std::collections::BTreeMap<StoreName, FirstUse>>,
     pub(crate) services: Services,
     pub(crate) rewind: Rewind,
+    pub(crate) board: Board,
     /// The subscriptions for choreographed sagas.
     pub(crate) subscriptions: Subscriptions,
     pub(crate) this: Weak<Core>,
@@ -219,6 +221,7 @@ impl Core {
             first_uses: std::sync::OnceLock::new(),
             services: Services::default(),
             rewind: Rewind::default(),
+            board: Board::default(),
             subscriptions: Subscriptions::default(),
             this: this.clone(),
         })

@@ -278,6 +278,11 @@ impl EngineState {
             (*stores, at) = (core.identities_of(request), self.begin_times.next(at));
             entry.recorded_at = Some(at);
         }
+        if let Record::End { stores, steps, .. } = &mut record {
+            let wait = entry.lock_wait_us();
+            stores.iter_mut().take(1).for_each(|it| it.lock_wait_us = wait);
+            steps.iter_mut().take(1).for_each(|it| it.lock_wait_us = wait);
+        }
         self.sequence += 1;
         let decision = match &record {
             Record::Decision { decision, .. } => Some(*decision),

@@ -64,8 +64,10 @@ use crate::journal::{Journal, StoredCoordination};
 use crate::locks::LockManager;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome};
-use crate::model::request::{CoordinationRequest, RequestParts};
-use crate::model::value::Text;
+use crate::model::request::{
+    ConsistencyLevel, CoordinationRequest, CoordinationType, RequestParts,
+};
+use crate::model::value::{Text, Value};
 use crate::model::workflow::dispatcher::{OTHER_WORKFLOWS, workflow_of};
 use crate::observe::{Alerting, Observer};
 use crate::participants::last_resource::Enlisted;
@@ -236,7 +238,10 @@ impl Coordinator {
             }
             Err(error) => {
                 let outcome = Outcome::refused("request.invalid", error.to_string(), count);
-                self.reject(&parts.id, &parts.stores, outcome, waiter);
+                let result = refused_result(&parts.id, &parts.stores, outcome);
+                self.note_refusal(&result, &parts.kind, parts.metadata);
+                self.core.report_result(None, &result);
+                waiter.send(Ok(result));
             }
         }
     }
@@ -244,8 +249,24 @@ impl Coordinator {
     /// Rejects a malformed request, and reports that.
     pub fn reject(&self, id: &str, stores: &[Text], outcome: Outcome, waiter: Waiter) {
         let result = refused_result(id, stores, outcome);
+        self.note_refusal(&result, "", Value::Null);
         self.core.report_result(None, &result);
         waiter.send(Ok(result));
+    }
+
+    /// Records the result of a request that was not submitted, for histories.
+    pub fn note_refusal(&self, result: &CoordinationResult, kind: &str, metadata: Value) {
+        let request = CoordinationRequest {
+            id: result.id.clone(),
+            kind: CoordinationType::parse(kind).unwrap_or(CoordinationType::TwoPhaseCommit),
+            stores: result.stores.clone(),
+            operations: Vec::new(),
+            timeout: std::time::Duration::ZERO,
+            consistency: ConsistencyLevel::Strong,
+            metadata,
+            root: None,
+        };
+        self.core.note_refusal(&request, result);
     }
 
     /// The journal's id and this process's instance id.
@@ -276,7 +297,7 @@ impl Coordinator {
 
     /// Applies an operator's decision.
     pub fn resolve(&self, id: CoordinationId, decision: Decision, reason: String, waiter: Waiter) {
-        let command = Command::Resolve { decision, reason, waiter };
+        let command = Command::Resolve { decision, reason, is_mark: false, waiter };
         self.core.post(Message::Command { id, command });
     }
 
@@ -316,7 +337,7 @@ impl Coordinator {
 }
 
 /// Builds a result for request parts that may not even have a valid id.
-fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationResult {
+pub fn refused_result(id: &str, stores: &[Text], outcome: Outcome) -> CoordinationResult {
     let shown: String = id.chars().filter(|c| *c != '\0').take(128).collect();
     let placeholder = || CoordinationId::new("(no id)").expect("the placeholder is a valid id");
     CoordinationResult {

@@ -274,6 +274,7 @@ impl Coordinator {
             }
         }
         self.core.deregister();
+        self.core.board.close(&*self.core.ports.journal);
         self.core.ports.journal.close();
         self.core.post_work(|state, core| {
             state.release_at_shutdown(core);

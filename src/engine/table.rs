@@ -149,6 +149,14 @@ impl Entry {
         self.recorded_at.unwrap_or_else(|| self.machine.began_at())
     }
 
+    /// The time from the request to its begin record, if it has locks. Most requests wait for less
+    /// than a millisecond, which is not worth recording.
+    pub(crate) fn lock_wait_us(&self) -> u64 {
+        let has_locks = !self.machine.header().assignment.locks.is_empty();
+        let waited = self.begin_time().0 - self.machine.began_at().0;
+        if has_locks && waited >= 1_000 { waited.unsigned_abs() } else { 0 }
+    }
+
     pub(crate) fn id(&self) -> &CoordinationId {
         &self.machine.request().id
     }

@@ -171,6 +171,8 @@ mod _engine {
         module.add("FLOOR_PREFIX", token_floor::FLOOR_PREFIX)?;
         module.add("READ_LOCKS_KEY", notes::READ_LOCKS_KEY)?;
         module.add("ERASURE_NOTE_KEY", notes::ERASURE_NOTE_KEY)?;
+        let kinds = unanimity::model::failure::FailureKind::ALL.iter().map(|it| it.as_str());
+        module.add("FAILURE_KINDS", kinds.collect::<Vec<_>>())?;
         module.add("DRAFT_KEY", notes::DRAFT_KEY)?;
         module.add("MESSAGES_KEY", notes::MESSAGES_KEY)?;
         module.add("RERUN_KEY", notes::RERUN_KEY)?;

@@ -8,7 +8,7 @@ first use.
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -70,9 +70,15 @@ class ServiceInspection:
         coordination_type: CoordinationType | str | None = None,
         store: str | None = None,
         since: datetime | None = None,
+        metadata: Mapping[str, str | int] | None = None,
+        failing_store: str | None = None,
+        failure_kind: str | None = None,
         limit: int = 100,
     ) -> History:
         """List the transactions, sagas and other coordinations in the journal, newest first.
+
+        The list includes the requests that were recently refused, for example after a lock timeout,
+        and those that are waiting for a lock. `has_begun` is false in their records.
 
         Args:
             state: List only coordinations in this state, such as "aborted". To select several
@@ -81,12 +87,20 @@ class ServiceInspection:
             store: List only coordinations that involve the store with this name.
             since: List only coordinations that started at this time or later. The datetime must
                 have a time zone.
-            limit: The maximum number of coordinations to return.
+            metadata: List only coordinations whose metadata has these entries, such as
+                `{"user": 7}`. Values are compared as text.
+            failing_store: List only coordinations that have failed because of this store.
+            failure_kind: List only coordinations with this `Failure.kind`, such as "lock_timeout".
+            limit: The maximum number of coordinations to return. If more match, the list's `is_cut`
+                is true.
         """
-        from .._observe.history.records import CoordinationRecord, History, history_filter
+        from .._observe.history import records
 
-        chosen = history_filter(state, coordination_type, store, since, limit)
-        return History(await self._history_rows(chosen, CoordinationRecord.from_engine))
+        chosen = records.history_filter(state, coordination_type, store, since, limit)
+        chosen = records.request_filter(chosen, metadata, failing_store, failure_kind)
+        chosen["limit"] = min(limit + 1, records.ALL)
+        found = await self._history_rows(chosen, records.CoordinationRecord.from_engine)
+        return records.History(found, limit)
 
     async def _history_rows(
         self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Made]
@@ -95,8 +109,18 @@ class ServiceInspection:
         return await taken(await self._call_coordinator(Coordinator.history, chosen), make)
 
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
-        """Return all that the journal records about a coordination, or None for an unknown id."""
-        return await self._describe(coordination_id)
+        """Return all that the journal records about a coordination, or None for an unknown id.
+
+        If no coordination has this id, but a request with it was recently refused or is waiting for
+        a lock, the call returns that request's record, in which `has_begun` is false.
+        """
+        return await self._describe(coordination_id) or await self._unstarted(coordination_id)
+
+    async def _unstarted(self, id: str) -> CoordinationRecord | None:
+        from .._observe.history.records import CoordinationRecord, unstarted_among, unstarted_filter
+
+        row = unstarted_among(await self._history_rows(unstarted_filter(id), dict))
+        return None if row is None else CoordinationRecord.from_engine(row)
 
     async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return the record alone. `describe` may add what displays it."""
@@ -167,13 +191,15 @@ class ServiceInspection:
     ) -> Latency:
         """Return statistics on how long coordinations took, by coordination type and final state.
 
-        Each row has the median (p50), the 90th and 99th percentiles, and the maximum duration.
+        Each row has the median (p50), the 90th and 99th percentiles, and the maximum duration. To
+        find a slow store, look at the result's `stores`, which has the times of each store's own
+        calls, and the wait for locks.
 
         The figures cover the last `limit` coordinations that have finished in any process. `limit`
         can be at most 10,000. A duration is the time between a coordination's start and its end, as
         recorded in the journal.
         """
-        from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency
+        from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency, lock_timeouts
         from .._observe.history.records import CoordinationRecord, history_filter
 
         if isinstance(limit, int) and limit > LATENCY_COORDINATIONS_MAX:
@@ -183,7 +209,9 @@ class ServiceInspection:
         chosen = history_filter(
             _ENDED, coordination_type, store, since, limit, outline=True, omits_hops=True
         )
-        return Latency(await self._history_rows(chosen, CoordinationRecord.from_engine))
+        read = partial(self._history_rows, make=CoordinationRecord.from_engine)
+        records = await read(chosen)
+        return Latency([*records, *await read(lock_timeouts(chosen, records))], store)
 
     async def overview(self) -> Overview:
         """Count the coordinations in each state, and list the most recent coordinations."""

@@ -270,6 +270,12 @@ class Internals:
         """Retry parked steps, each identified by its operation id and coordination id."""
         return await self._service._redrive_steps(steps, reason)
 
+    async def record_action(
+        self, id: str | None, did: str, why: str | None, who: str | None = None
+    ) -> None:
+        """Record an operator's action in the journal."""
+        await self._service._record_action(id, did, why, who)
+
     async def remove_finished(self, age_seconds: float, batch: int = 500) -> int:
         """Remove coordinations that finished over `age_seconds` ago from stores and journal.
 

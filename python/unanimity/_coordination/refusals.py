@@ -1,6 +1,6 @@
 """Tracks requests that never began because they were rejected or timed out waiting for a lock.
 
-The journal has no record of them, so the service keeps the most recent ones for the console.
+The journal lists each request. This counts them by cause, with the timeouts of explicit locks.
 Invariant: memory use is bounded, no matter how many requests are rejected.
 """
 
@@ -39,9 +39,11 @@ class Refusals:
             message = (result.error_message or "").removeprefix(_LOCK_FAILURE_PREFIX)
             stores = map(str, result.participating_stores)
             id, code = str(result.coordination_id), str(result.code)
-            self._add(id, code, message, began, stores, wait_of(result))
+            self._add(id, code, message, began, stores, wait_of(result), True)
 
-    def note_lock(self, requester: str, error: LockTimeout, timeout: float | None) -> None:
+    def note_lock(
+        self, requester: str, error: LockTimeout, timeout: float | None, *, is_request: bool = False
+    ) -> None:
         """Record a timeout of a lock that the application requested explicitly."""
         wait = wait_of(error)
         waited_ms = _WAITED_MS_MIN if wait is None else wait.waited_ms
@@ -50,7 +52,7 @@ class Refusals:
             waited_ms = max(waited_ms, int(timeout * 1000))
         if waited_ms >= _WAITED_MS_MIN:
             began = time.time() - waited_ms / 1000
-            self._add(requester, str(error.code), str(error), began, (), wait)
+            self._add(requester, str(error.code), str(error), began, (), wait, is_request)
 
     def _add(
         self,
@@ -60,6 +62,7 @@ class Refusals:
         began: float,
         stores: Iterable[str],
         wait: Wait | None,
+        is_request: bool,
     ) -> None:
         now = time.time()
         # Other messages may contain numbers and ids, so they are grouped by code.
@@ -68,6 +71,7 @@ class Refusals:
             cause = f"no {wait.mode} lock on '{wait.resource}'"
         refusal = {
             "id": requester,
+            "is_request": is_request,
             "code": code,
             "message": message,
             "stores": list(stores),

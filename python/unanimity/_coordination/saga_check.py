@@ -1,4 +1,4 @@
-"""Validates a saga before it runs.
+"""Validates a saga before it runs, and an open one against new code.
 
 The engine's rules validate the order of the steps. This adds what only the Python stores know, and
 raises errors that point to the code that added the step.
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._base.step_order import Operation
@@ -17,6 +17,10 @@ from .._exceptions import InvalidRequest
 from .._stores import types_in
 from .._stores.operations import types_of
 from .._stores.step_functions import mistake_in_arguments
+from .._types import CoordinationType
+
+if TYPE_CHECKING:
+    from .._observe.history.records import CoordinationRecord
 
 
 def check(
@@ -30,6 +34,53 @@ def check(
             code="request.invalid",
             coordination_id=coordination_id,
         )
+
+
+def mistakes_of_open(
+    record: CoordinationRecord, stores: Mapping[str, Any], *, ignores_others: bool
+) -> list[str]:
+    """Find the calls that a saga or an eventual change may still make, but the stores lack."""
+    operations, steps = record.operations, {it.operation_id: it for it in record.steps}
+    is_saga = record.coordination_type is not CoordinationType.EVENTUAL_CONSISTENCY
+    may_undo = is_saga and record.decision != "COMMIT"
+    after_pivot = _engine.check_saga_order([*map(_order_of, operations)])[1] if may_undo else []
+    found = []
+    for operation in operations:
+        id, name = operation["operation_id"], operation["store"]
+        step = steps.get(id)
+        has_started = step is not None and step.started_at is not None
+        is_done = step is not None and step.completed_at is not None
+        may_run = not is_done and record.decision != "ABORT"
+        is_undone = step is not None and step.compensated_at is not None
+        may_be_undone = may_undo and (may_run or has_started) and not is_undone
+        may_be_undone &= id not in after_pivot and operation.get("compensation", True) is not None
+        if name not in stores:
+            if (may_run or may_be_undone) and not ignores_others:
+                found.append(f"step '{id}' needs the store '{name}', which the code does not have")
+            continue
+        if may_run:
+            # Unlike in a new saga, a compensation does not excuse an unknown type.
+            alone = {key: it for key, it in operation.items() if key != "compensation"}
+            found += _unsupported([{"type": "", **alone}], stores)
+        if may_be_undone:
+            found += _cannot_undo({"type": "", **operation}, stores[name])
+    return found
+
+
+def _cannot_undo(operation: Operation, store: Any) -> list[str]:
+    """Check the compensation of a step that is already recorded."""
+    step, undoing = f"step '{operation['operation_id']}'", operation.get("compensation", True)
+    if not isinstance(undoing, Mapping):
+        known = types_in(store, "compensable_operations")
+        # A caller may claim that a store without a list can undo the step.
+        if operation["type"] in (known or ()) or ("compensation" in operation and not known):
+            return []
+        return [f"{step} ({operation['store']}.{operation['type']}) {_why_not_built_in(store)}"]
+    registered = getattr(store, "operations", None)
+    handlers = registered if isinstance(registered, Mapping) else {}
+    handler = getattr(handlers.get(undoing.get("type")), "handler", None)
+    mistake = _why_unusable(undoing, store) or mistake_in_arguments(handler, undoing)
+    return [] if mistake is None else [f"{step} {mistake}"]
 
 
 def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timezone
 from functools import partial
@@ -31,16 +31,18 @@ from .._backends.locks.managers import LocalLockManager
 from .._backends.locks.services import new_record
 from .._base.arguments import checked_text
 from .._base.batches import batches
+from .._base.formatting import enum_value
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, is_postgres_journal
+from .._base.log import logger
 from .._base.timeouts import with_timeout
-from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._engine import Coordinator, Runs, Streams
 from .._exceptions import (
     InvalidRequest,
     InvalidUse,
     ServiceClosed,
+    UnanimityError,
 )
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
@@ -138,6 +140,7 @@ _Answer = TypeVar("_Answer")
 _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
+_RECORD_ACTION_SECONDS = 2.0
 _REDRIVE_BATCH_SIZE = 256
 _DRAIN_SECONDS_MAX = 365 * 86_400
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
@@ -653,12 +656,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         if blocks := self._unfinished_blocks:
             enlisted = None if decider is None else decider[0]
             if (refusal := await refusal_of(self, blocks, request, enlisted)) is not None:
-                self._refusals.note(refusal)
-                return refusal
+                return self._note_refusal(request, refusal)
         checks = self._durability_checks
         if checks and (refusal := await refusal_of_loss(self, checks, request)) is not None:
-            self._refusals.note(refusal)
-            return refusal
+            return self._note_refusal(request, refusal)
         async with origin_of(self, request) as origin:
             future, active_id = origin.submit(self._submit, coordinator, request, decider)
             try:
@@ -684,8 +685,28 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         refusal = CoordinationResult(
             id, False, TransactionState.FAILED, str(error), 0, stores, 0, 0, "request.invalid"
         )
-        self._refusals.note(refusal)
-        return refusal
+        return self._note_refusal(request, refusal)
+
+    def _note_refusal(
+        self, request: CoordinationRequest, result: CoordinationResult
+    ) -> CoordinationResult:
+        """Record the result of a request that the engine has not seen."""
+        self._refusals.note(result)
+        is_aborted = result.final_state is TransactionState.ABORTED
+        self._note_unsubmitted(
+            request, (is_aborted, str(result.code), str(result.error_message), 0)
+        )
+        return result
+
+    def _note_unsubmitted(
+        self, request: CoordinationRequest, result: tuple[bool, str, str, int]
+    ) -> None:
+        if self._coordinator is not None:
+            id, kind = str(request.coordination_id), str(enum_value(request.coordination_type))
+            stores = [*map(str, request.participating_stores)]
+            # An invalid request, or a closed engine, must not hide the result.
+            with suppress(ValueError, ServiceClosed):
+                self._coordinator.note_refusal((id, kind, stores), request.metadata, result)
 
     async def _note_failure(self, result: CoordinationResult) -> None:
         self._refusals.note(result)
@@ -978,6 +999,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         cannot be aborted, for example because the id is unknown or the decision to commit has been
         made. `docs/reference/guarantees.md` lists the other cases.
 
+        You can call this in any process that shares the journal. The locks are released as soon as
+        the stores have rolled back.
+
         Args:
             coordination_id: The id of the request.
             reason: Why it is aborted. The result's error message includes this text.
@@ -1027,6 +1051,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         checked_text(reason, "reason")
         if outcome not in ("commit", "abort", "retry"):
             raise InvalidRequest(f'outcome must be "commit", "abort" or "retry", got {outcome!r}')
+        did, why = "retried" if outcome == "retry" else f"resolved: {outcome}", reason
         if outcome == "retry":
             from .redelivery import deliver_again
 
@@ -1036,7 +1061,20 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             # A `StagedStore` applies or discards the changes that it rejected after the decision.
             if (settle := getattr(store, "settle_held", None)) is not None:
                 await settle(coordination_id, outcome)
-        return await self._call_coordinator(Coordinator.resolve, coordination_id, outcome, reason)
+        result = await self._call_coordinator(Coordinator.resolve, coordination_id, outcome, reason)
+        await self._record_action(coordination_id, did, why)
+        return result
+
+    async def _record_action(
+        self, id: str | None, did: str, why: str | None, who: str | None = None
+    ) -> None:
+        """Record an operator's action, which has taken effect even if this fails."""
+        action = id, did, why or "", who or ""
+        try:
+            recorded = self._call_coordinator(Coordinator.record_action, action)
+            await with_timeout(recorded, _RECORD_ACTION_SECONDS)
+        except (UnanimityError, asyncio.TimeoutError) as error:
+            logger("unanimity").warning("the journal may lack an operator's action: %r", error)
 
     async def dead_letters(self) -> list[DeadLetter]:
         """List the parked steps: those that have used up their retries and wait for an operator.
@@ -1063,8 +1101,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Retry a step that `dead_letters` lists. Returns False if no such step is parked.
 
         If several coordinations have an operation with this id, you must also pass
-        `coordination_id`, or the call raises `InvalidRequest`. It also raises that error if another
-        process is running the coordination.
+        `coordination_id`, or the call raises `InvalidRequest`. The step's coordination may belong
+        to any process that shares the journal.
         """
         checked_text(operation_id, "operation_id")
         if coordination_id is not None:
@@ -1082,10 +1120,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Retry the parked steps that match the filters, and return their number.
 
         A step is parked if it has exhausted its retries and is waiting for an operator. The call
-        retries the steps of workflow runs, whichever process runs them. It also retries parked
-        projections, which are stores that have stopped at an event that they could not apply. A
-        step of any other coordination, such as a saga, is retried only if this process is running
-        that coordination.
+        retries the steps of all processes that share the journal. It also retries parked
+        projections, which are stores that have stopped at an event that they could not apply.
 
         Args:
             store: Retry only the steps of this store.
@@ -1099,14 +1135,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         for name, value in {**given, "reason": reason}.items():
             if value is not None:
                 checked_text(value, name)
-        here = frozenset((await self._ready()).active())
         return await self._redrive_steps(
             [
                 (letter.operation_id, None if is_projection(letter) else letter.coordination_id)
                 for letter in chosen_letters(await self.dead_letters(), **given)
-                if is_projection(letter)
-                or letter.coordination_id in here
-                or workflows_in([letter.store])
             ],
             reason,
         )
@@ -1116,10 +1148,17 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> int:
         """Retry steps in order, each identified by its operation id and coordination id."""
         redrive, retried = partial(Coordinator.redrive, reason=reason), 0
-        for some in batches(list(steps), _REDRIVE_BATCH_SIZE):
-            await self._ready()
-            calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
-            retried += sum(await asyncio.gather(*calls))
+        listed = list(steps)
+        try:
+            for some in batches(listed, _REDRIVE_BATCH_SIZE):
+                await self._ready()
+                calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
+                retried += sum(await asyncio.gather(*calls))
+        finally:
+            if retried:
+                from .._observe.history.operators import retry_action
+
+                await self._record_action(*retry_action(listed, retried), reason)
         return retried
 
     # ---- inspection ----------------------------------------------------------------------------

@@ -6,7 +6,7 @@ queue builds up; every timestamp is a timezone-aware UTC datetime.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime, timezone
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, cast
@@ -52,6 +52,25 @@ def _checked_count(value: object, what: str) -> int:
     return value
 
 
+async def read_all(
+    read_page: Callable[[int, int], Awaitable[list[Event]]],
+    stream_id: str,
+    from_version: int,
+    limit: int | None,
+) -> list[Event]:
+    """Implement `read_stream`. `read_page` takes the first version and a limit."""
+    checked_text(stream_id, "stream_id")
+    first = _checked_count(from_version, "from_version")
+    most = _EVENTS_PER_READ if limit is None else _checked_count(limit, "limit")
+    events: list[Event] = []
+    while True:
+        page = await read_page(first, most)
+        events += map(upcasted, page)
+        if limit is not None or len(page) < most:
+            return events
+        first = page[-1].version + 1
+
+
 class EventStreams(ServiceInspection):
     """The event stream methods of `CoordinationService`."""
 
@@ -66,18 +85,11 @@ class EventStreams(ServiceInspection):
         The read sees every event that was appended before the call, by any process that shares the
         journal. It returns all of them, unless you pass `limit`.
         """
-        checked_text(stream_id, "stream_id")
-        first = _checked_count(from_version, "from_version")
-        if limit is not None:
-            most = _checked_count(limit, "limit")
-            return await self._read_events(Streams.read, stream_id, first, most)
-        events: list[Event] = []
-        while True:
-            page = await self._read_events(Streams.read, stream_id, first, _EVENTS_PER_READ)
-            events += page
-            if len(page) < _EVENTS_PER_READ:
-                return events
-            first = page[-1].version + 1
+
+        def read_page(first: int, most: int) -> Awaitable[list[Event]]:
+            return self._call_coordinator(Streams.read, stream_id, first, most)
+
+        return await read_all(read_page, stream_id, from_version, limit)
 
     async def stream_version(self, stream_id: str) -> int:
         """Return the version of an event stream's last event, or 0 if the stream does not exist.

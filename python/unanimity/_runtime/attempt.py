@@ -132,6 +132,10 @@ class RecoveryCode(UserCode):
     """A function that a starting service waits for, and which therefore cannot wait for it."""
 
 
+class PrepareCode(UserCode):
+    """A store's `prepare_transaction`, which an abort cancels."""
+
+
 class AttemptGroup:
     """The attempts of one service, or of one event handler."""
 
@@ -157,6 +161,13 @@ class AttemptGroup:
                 return True
             attempt = attempt.parent
         return False
+
+    def cancel_prepare(self, store: str, transaction_id: str) -> None:
+        """Cancel a store's suspended call of `prepare_transaction`."""
+        reason = partial(AbandonedStep, "the prepare was cancelled by an abort")
+        for attempt in list(self.running):
+            if (attempt.store, attempt._prepared_id) == (store, transaction_id):
+                attempt.cancel(reason)
 
     def stop(self, when_idle: Callable[[], None]) -> None:
         """Interrupt the attempts and start no more, except those that a running one requests."""
@@ -222,6 +233,7 @@ class Attempt:
     """When it times out, by the `monotonic` clock."""
     _gathers: Gathers | None = None
     _is_success: Callable[[Any], bool] | None = None
+    _prepared_id: str | None = None
     _is_interrupted = False
     _deadline = float("inf")
     _name = ""
@@ -284,6 +296,8 @@ class Attempt:
             timer = self.loop.call_later(timeout, self._time_out, timeout, _given)
             self.deadline = monotonic() + timeout
             self._deadline = timer.when()
+        if self.code_type is PrepareCode:
+            self._prepared_id = getattr(_given, "transaction_id", None)
         if self.group is not None:
             self.group._add(self)
         try:

@@ -652,12 +652,15 @@ class CoordinationService(AuditedService, ICoordinationService):
     async def describe(self, coordination_id: str) -> CoordinationRecord | None:
         """Return all that the journal records about a coordination, or None for an unknown id.
 
+        If no coordination has this id, but a request with it was recently refused or is waiting for
+        a lock, the call returns that request's record, in which `has_begun` is false.
+
         If you display the record of a workflow run, the output also shows the run's steps, up to
         the first 100. To get the steps as objects, call `get_workflow(id).describe()`.
         """
         record = await self._describe(coordination_id)
         if record is None:
-            return await self._step(coordination_id)
+            return await self._step(coordination_id) or await self._unstarted(coordination_id)
         if record._run is not None:
             from .._workflows.client.run_description import display_as_run
 

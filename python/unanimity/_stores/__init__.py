@@ -554,7 +554,13 @@ class PythonStore:
     ) -> PythonStore:
         """Discover the methods that the object implements. Their calls are attempts of `group`."""
         from .._base.barriers import tracking_barriers
-        from .._runtime.attempt import AttemptGroup, RecoveryCode, UserCode, as_projection
+        from .._runtime.attempt import (
+            AttemptGroup,
+            PrepareCode,
+            RecoveryCode,
+            UserCode,
+            as_projection,
+        )
         from .._runtime.bridge import in_step_thread
         from .fields import fields_of
         from .running_steps import RunningSteps
@@ -576,15 +582,16 @@ class PythonStore:
         for own in ("_raise_token_floor", "_clear_native", "_rewind_projection"):
             if (private := getattr(type(store), own, None)) is not None:
                 found[own] = partial(private, store)
-        steps = RunningSteps(name, abort)
+        group = group or AttemptGroup()
+        steps = RunningSteps(name, group, abort)
         if "execute_operation" in found:
             found["execute_operation"] = partial(steps.execute, found["execute_operation"])
         if "compensate_operation" in found:
             found["compensate_operation"] = partial(steps.compensate, found["compensate_operation"])
-        group = group or AttemptGroup()
         methods: dict[str, tuple[object, bool]] = {}
         for own, call in found.items():
             code = RecoveryCode if own in _RECOVERY_METHODS else UserCode
+            code = PrepareCode if own == "prepare_transaction" else code
             marked = code(call, group, f"store '{name}': {own}()", _IS_SUCCESS.get(own), name)
             methods[own] = (marked, is_async(call))
         return cls(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .._runtime.attempt import CURRENT, AbandonedStep, Attempt
+from .._runtime.attempt import CURRENT, AbandonedStep, Attempt, AttemptGroup
 
 # The engine's retries, and the bounds of its delays between them.
 _DEFAULT_RETRIES = 3
@@ -16,9 +16,11 @@ _FIRST_DELAY_SECONDS, _DELAY_SECONDS_MAX = 0.05, 30.0
 class RunningSteps:
     """The attempts of one store's `execute_operation`."""
 
-    def __init__(self, store: str, abort: Callable[[str, str], None] | None) -> None:
+    def __init__(
+        self, store: str, group: AttemptGroup, abort: Callable[[str, str], None] | None
+    ) -> None:
         """`abort` takes the id of a saga and a reason."""
-        self._store, self._abort = store, abort
+        self._store, self._group, self._abort = store, group, abort
         self._running: dict[tuple[str, str], Attempt] = {}
 
     async def execute(self, method: Callable[..., Any], request: Any) -> Any:
@@ -42,8 +44,10 @@ class RunningSteps:
         return await method(request)
 
     def cancel(self, transaction_id: str, operation_id: str) -> None:
-        """Cancel a step if it is running."""
-        if (attempt := self._running.get((transaction_id, operation_id))) is not None:
+        """Cancel a step if it is running. An empty `operation_id` stands for the prepare."""
+        if not operation_id:
+            self._group.cancel_prepare(self._store, transaction_id)
+        elif (attempt := self._running.get((transaction_id, operation_id))) is not None:
             reason = "the step was cancelled because its saga was aborted"
             attempt.cancel(partial(AbandonedStep, reason))
 

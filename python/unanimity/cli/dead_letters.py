@@ -15,6 +15,7 @@ from .._base.workflow_names import call_in
 from .._exceptions import InvalidRequest
 from .._observe.history.steps import DeadLetter, is_projection
 from .._operate.control.client import ServiceClient
+from .._operate.control.deployment import writer_of
 from .._operate.control.redriving import Plan, parked_steps, plan_of
 from .._views.text import text_table
 from .journal import open_deployment, open_reader
@@ -77,7 +78,7 @@ def redrive_all_verb(arguments: Namespace) -> int:
             raise _not_parked("matches these options")
         plan = plan_of(deployment, letters)
         reason = signed_reason(arguments.reason)
-        counts = plan.counts() if arguments.dry_run else plan.carry_out(reader, reason)
+        counts = plan.counts() if arguments.dry_run else plan.carry_out(writer_of(reader), reason)
     return _print_outcome(plan, counts, arguments)
 
 
@@ -89,9 +90,11 @@ def _redrive_one(deployment: Deployment, letters: list[DeadLetter], arguments: N
     operation, coordination = arguments.operation, letters[0].coordination_id
     service = deployment.driver_of(coordination) if len(letters) == 1 else None
     driver = service or deployment.reader
-    if not driver.redrive(operation, arguments.coordination, signed_reason(arguments.reason)):
+    is_driven = bool(plan_of(deployment, letters).remote)
+    reason = signed_reason(arguments.reason)
+    if not writer_of(driver).redrive(operation, arguments.coordination, reason):
         raise InvalidRequest(f"the step {operation} is no longer parked")
-    if isinstance(driver, ServiceClient):
+    if is_driven or isinstance(driver, ServiceClient):
         outcome = "is being retried by the service that runs it"
     elif is_projection(letters[0]):
         outcome = "will resume in the service that runs it, or in the next one to start"
@@ -118,7 +121,7 @@ def _print_outcome(plan: Plan, counts: dict[str, int], arguments: Namespace) -> 
     for process, count in plan.left.items():
         warn(
             f"{_steps(count)} still parked: only {process} can retry them, but it is not "
-            "responding; call service.redrive_all() in that process"
+            "responding; run this again once it responds or has exited"
         )
     return 1 if counts["left"] else 0
 

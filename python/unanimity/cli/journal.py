@@ -23,8 +23,15 @@ from .._engine import JournalReader, version, without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._observe.history.census import RUN_STATES, UNLIMITED, Census, without_runs
 from .._observe.history.disk_space import full_disk
-from .._observe.history.records import ALL, CoordinationRecord, History, history_filter
+from .._observe.history.records import (
+    ALL,
+    CoordinationRecord,
+    History,
+    history_filter,
+    request_filter,
+)
 from .._operate.control.client import ServiceClient
+from .._operate.control.deployment import NO_RESENDER, writer_of
 from .._operate.control.redriving import awaiting_operator
 from .._operate.control.store_states import StoreState, one_per_store, states_of
 from .._values.masking.credentials import secrets_in_value
@@ -146,6 +153,10 @@ def _print_status(status: dict[str, Any], waiting: list[str], processes: int) ->
 
 def list_verb(arguments: Namespace) -> int:
     """List coordinations, newest first."""
+    if arguments.runs or arguments.queues or arguments.schedules:
+        for option in ("metadata", "failing_store", "failure_kind"):
+            if getattr(arguments, option):
+                raise UsageError(f"--{option.replace('_', '-')} applies only to coordinations")
     if arguments.runs:
         from .workflows import list_runs
 
@@ -158,17 +169,37 @@ def list_verb(arguments: Namespace) -> int:
 
         return list_dispatchers(arguments)
     # The table does not show values, so do not load them; they may be large.
-    chosen = {**filter_of(arguments, arguments.limit), "outline": True}
+    limit, metadata = arguments.limit, pairs_of("--metadata", arguments.metadata)
+    chosen = request_filter(
+        filter_of(arguments, limit), metadata, arguments.failing_store, arguments.failure_kind
+    )
     with open_reader(arguments.journal) as reader:
-        rows = reader.history(chosen)
+        rows = reader.history({**chosen, "outline": True, "limit": min(limit + 1, ALL)})
         if arguments.json:
-            records = map(masked_record, whole_records(reader, rows))
+            if len(rows) > limit:
+                warn(f"showing the latest {limit}; raise --limit to see more")
+            records = map(masked_record, whole_records(reader, rows[:limit]))
             print_json_list(map(short_record, records) if arguments.short else records)
             return 0
         stores = stores_held_up(reader, arguments.journal)
-    say(str(History(map(CoordinationRecord.from_engine, rows))))
+    say(str(History(map(CoordinationRecord.from_engine, rows), limit)))
     print_states(state for state in stores if arguments.store in (None, state.store))
     return 0
+
+
+def pairs_of(option: str, given: list[str] | None) -> dict[str, str]:
+    """Parse the values of an option that can be repeated, such as --metadata."""
+    found: dict[str, str] = {}
+    for pair in given or ():
+        name, has_value, value = pair.partition("=")
+        if not has_value:
+            raise UsageError(f"{option} must have the form NAME=VALUE, got {pair!r}")
+        if found.setdefault(name, value) != value:
+            raise UsageError(
+                f"{option} gives {name!r} two values, but every one must match; run the command "
+                "once for each value"
+            )
+    return found
 
 
 def whole_records(
@@ -185,11 +216,12 @@ def whole_records(
 def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | None:
     """Read a coordination as stored in the journal; `describe` on a service returns live state."""
     known = outline["coordination_id"]
-    if not isinstance(reader, ServiceClient):
+    has_begun, at = outline["epoch"] > 0, outline["created_at"]
+    if has_begun and not isinstance(reader, ServiceClient):
         return reader.describe(known)
-    at = outline["created_at"]
     every = history_filter(None, None, None, None, ALL)
-    rows = reader.history({**every, "since": at, "until": at})
+    unstarted = None if has_begun else "only"
+    rows = reader.history({**every, "since": at, "until": at, "unstarted": unstarted})
     return next((row for row in rows if row["coordination_id"] == known), None)
 
 
@@ -257,12 +289,11 @@ def resolve_verb(arguments: Namespace) -> int:
         driver = deployment.driver_of(arguments.id) or deployment.reader
         if arguments.dry_run:
             return _preview(deployment.reader, driver, arguments)
-        if arguments.outcome == "retry" and not isinstance(driver, ServiceClient):
-            raise InvalidRequest(
-                "no running service is configured with this coordination's stores; start one, "
-                "then retry"
-            )
-        row = _resolve_step(driver, arguments, arguments.outcome) or driver.resolve(
+        if arguments.outcome == "retry":
+            if (service := deployment.resender_of(arguments.id)) is None:
+                raise InvalidRequest(NO_RESENDER)
+            driver = service
+        row = _resolve_step(driver, arguments, arguments.outcome) or writer_of(driver).resolve(
             arguments.id, arguments.outcome, signed_reason(arguments.reason)
         )
     return print_record(row, arguments)
@@ -275,7 +306,7 @@ def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[st
         return None
     row = describe_or_step(reader, arguments.id)
     if row is not None and row["completed_at"] is None:
-        reader.resolve_call(*call, outcome, signed_reason(arguments.reason))
+        writer_of(reader).resolve_call(*call, outcome, signed_reason(arguments.reason))
         # The process that has the run, or the next one that takes it, applies the decision.
         return {**row, "decision": outcome.upper(), "state": "preparing"}
     return row
@@ -312,8 +343,8 @@ def _preview(reader: Reader, driver: Reader, arguments: Namespace) -> int:
     is_open = row["completed_at"] is None
     if driver is reader and is_open and row["owner"] in reader.status()["instances_alive"]:
         raise InvalidRequest(
-            f"coordination '{known}' cannot be resolved from here: the process that is "
-            "running it is not responding; call service.resolve() in that process"
+            f"coordination '{known}' has no preview from here, because a process on "
+            "another machine or without a control socket is running it; omit --dry-run"
         )
     effects = driver.preview(known, arguments.outcome)
     if arguments.json:
@@ -330,7 +361,11 @@ def abort_verb(arguments: Namespace) -> int:
     reject_dispatcher(arguments.id)
     with open_deployment(arguments) as deployment:
         driver = deployment.driver_of(arguments.id) or deployment.reader
-        if isinstance(driver, ServiceClient):
+        waiting = None if driver.describe(arguments.id) else deployment.unstarted(arguments.id)
+        if waiting is not None and waiting["completed_at"] is None:
+            writer_of(driver).abort(arguments.id, signed_reason(arguments.reason))
+            row = driver.describe(arguments.id) or deployment.unstarted(arguments.id)
+        elif isinstance(driver, ServiceClient):
             driver.abort(arguments.id, signed_reason(arguments.reason))
             row = describe_or_step(driver, arguments.id)
         else:
@@ -352,7 +387,7 @@ def _record_abort(reader: Reader, arguments: Namespace) -> dict[str, Any] | None
     row = reader.describe(arguments.id)
     if row is None or row["decision"] is not None or row["completed_at"] is not None:
         return row
-    reader.abort(arguments.id, signed_reason(arguments.reason))
+    writer_of(reader).abort(arguments.id, signed_reason(arguments.reason))
     return reader.describe(arguments.id)
 
 

@@ -108,6 +108,18 @@ def _add_inspection(verbs: Verbs) -> None:
         verbs, "list", "list coordinations, newest first", "--state aborted --limit 20"
     )
     _add_filter(listing)
+    listing.add_argument(
+        "--metadata",
+        action="append",
+        metavar="NAME=VALUE",
+        help="only coordinations with this entry in their metadata; can be repeated",
+    )
+    listing.add_argument(
+        "--failing-store", metavar="STORE", help="only the failures that this store has caused"
+    )
+    listing.add_argument(
+        "--failure-kind", metavar="KIND", help="only failures of this kind, such as lock_timeout"
+    )
     _add_limit(listing, 100)
     kinds = listing.add_mutually_exclusive_group()
     _add_flag(kinds, "--runs", "list only workflow runs, with the current activity of each")
@@ -361,16 +373,16 @@ def _add_workflows(verbs: Verbs) -> None:
     check = _add_journal_command(
         verbs,
         "check-workflows",
-        "check all open workflow runs and schedules against the current code; exits with 1 if any "
-        "is incompatible with it",
+        "check all open workflow runs, schedules, sagas and eventual changes against the current "
+        "code; exits with 1 if any is incompatible with it",
         "shop.main:service",
     )
     _add_service(check)
     _add_flag(
         check,
         "--ignore-others",
-        "ignore runs and schedules of workflows that this service does not define (use when "
-        "another service runs them)",
+        "ignore the workflows and stores that this service does not define (use when another "
+        "service has them)",
     )
 
 

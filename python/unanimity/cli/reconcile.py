@@ -15,6 +15,7 @@ from .._base.workflow_names import call_in
 from .._engine import RunHistory
 from .._exceptions import InvalidRequest
 from .._operate.control.losses import read_losses
+from .._operate.control.offline_actions import OfflineActions
 from .._views.text import text_table
 from .journal import open_journal
 from .output import UsageError, print_json, say
@@ -58,6 +59,8 @@ def _resolve(reader: JournalReader, commits: list[str], aborts: list[str]) -> No
                 f"no transaction {id!r} is waiting for a decision",
                 hint=f"run `{command('reconcile')}` to list those that are",
             )
+        did = f"reconciled: {'commit' if is_commit else 'abort'}"
+        OfflineActions(reader).record(id, did, signed_reason("the journal has lost its records"))
 
 
 def _continue(reader: JournalReader, id: str) -> bool:
@@ -68,7 +71,7 @@ def _continue(reader: JournalReader, id: str) -> bool:
     calls = [it for it in RunHistory(records).calls() if it.id_in(call[0]) == id]
     is_parked = any(it.kind == "transaction" and it.needs_code for it in calls)
     reason = signed_reason("its commit was lost with the journal's records")
-    return is_parked and reader.resolve_call(*call, "commit", reason)
+    return is_parked and OfflineActions(reader).resolve_call(*call, "commit", reason)
 
 
 def _results(reader: JournalReader, found: dict[str, Any]) -> dict[str, Any]:

@@ -36,6 +36,8 @@ def show(arguments: Namespace) -> int:
     """Show the details of one coordination."""
     with open_deployment(arguments) as deployment:
         reader, row = deployment.reader, deployment.describe(arguments.id)
+        if row is None and (unstarted := deployment.unstarted(arguments.id)) is not None:
+            return print_record(unstarted, arguments)
         if row is None:
             raise unknown_id(arguments)
         if "run" in row and is_dispatcher(arguments.id):

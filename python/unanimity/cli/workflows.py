@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from argparse import Namespace
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
 from functools import partial
 from itertools import islice, takewhile
@@ -13,9 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.formatting import count_of, plain
 from .._base.times import utc_time
+from .._base.workflow_names import workflows_in
 from .._coordination.internals import Internals
+from .._coordination.saga_check import mistakes_of_open
 from .._engine import JournalReader
 from .._exceptions import ConfigError
+from .._observe.history.export import pages
+from .._observe.history.records import ALL, CoordinationRecord, history_filter
 from .._operate.control.workflow_actions import Operator
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
@@ -29,7 +33,7 @@ from .._workflows.client.run_listing import (
     runs_table,
 )
 from .._workflows.worker.deployment_check import check_open_runs, check_schedules
-from .journal import existing_journal, filter_of, open_reader
+from .journal import existing_journal, filter_of, open_reader, pairs_of
 from .loading import load_service
 from .output import UsageError, print_json, report, say, warn
 from .services import call_service, is_in_cluster, services_in_cluster
@@ -95,17 +99,7 @@ def list_dispatchers(arguments: Namespace) -> int:
 
 def labels_of(given: list[str] | None) -> dict[str, str]:
     """Parse the values of --label."""
-    labels: dict[str, str] = {}
-    for label in given or ():
-        name, has_value, value = label.partition("=")
-        if not has_value:
-            raise UsageError(f"--label must have the form NAME=VALUE, got {label!r}")
-        if labels.setdefault(name, value) != value:
-            raise UsageError(
-                f"--label gives {name!r} two values, but a run must have all of the labels; run "
-                "the command once for each value"
-            )
-    return labels
+    return pairs_of("--label", given)
 
 
 def send_verb(arguments: Namespace) -> int:
@@ -157,7 +151,7 @@ def _reading_only(journal: str) -> AbstractContextManager[Reader]:
 
 
 def check_workflows_verb(arguments: Namespace) -> int:
-    """Check all open runs and schedules against the current code. Returns 1 if any does not fit."""
+    """Check all open work and schedules against the current code. Returns 1 if any does not fit."""
     service = async_of(load_service(arguments.service))
     journal = (
         arguments.journal if arguments.names_journal else Internals(service).journal_location()
@@ -166,7 +160,8 @@ def check_workflows_verb(arguments: Namespace) -> int:
         raise ConfigError(
             f"{arguments.service} uses an in-memory journal, so there are no open runs to check"
         )
-    workflows = Internals(service).required_workflows().known
+    host = Internals(service).workflows
+    workflows = {} if host is None else host.known
 
     async def check(reader: Reader) -> list[tuple[str, str | None]]:
         found = check_open_runs(
@@ -177,10 +172,13 @@ def check_workflows_verb(arguments: Namespace) -> int:
     with _reading_only(journal) as reader:
         checked = asyncio.run(check(reader))
         schedules = list(check_schedules(reader, workflows, ignores_others=arguments.ignore_others))
+        sagas = list(_check_sagas(reader, service.stores, ignores_others=arguments.ignore_others))
+    broken = {id: problem for id, problem in sagas if problem is not None}
     bad = [(run, problem) for run, problem in checked if problem is not None]
     stopped = {id: problem for id, problem in schedules if problem is not None}
     if arguments.json:
         more = {"schedules": len(schedules), "schedule_misfits": stopped} if schedules else {}
+        more |= {"sagas": len(sagas), "saga_misfits": broken} if sagas else {}
         print_json({"checked": len(checked), "misfits": dict(bad), **more})
     else:
         if bad:
@@ -197,4 +195,27 @@ def check_workflows_verb(arguments: Namespace) -> int:
                 f"{count_of(len(schedules), 'schedule')}, of which {len(stopped)} cannot fire with "
                 "this code" + " until defined again" * bool(stopped)
             )
-    return 1 if bad or stopped else 0
+        if broken:
+            rows = [(id, plain(problem)) for id, problem in broken.items()]
+            say(text_table(("coordination", "why it cannot finish"), rows))
+        if sagas:
+            count = count_of(
+                len(sagas), "open saga or eventual change", "open sagas and eventual changes"
+            )
+            say(f"{count}, of which {len(broken)} cannot finish with this code")
+    return 1 if bad or stopped or broken else 0
+
+
+def _check_sagas(
+    reader: Reader, stores: Mapping[str, Any], *, ignores_others: bool
+) -> Iterator[tuple[str, str | None]]:
+    """Yield the id of each open saga and eventual change, and its problem with these stores."""
+    for kind in ("saga_orchestration", "saga_choreography", "eventual_consistency"):
+        chosen = history_filter(None, kind, None, None, ALL, only_open=True, omits_hops=True)
+        for row in pages(reader, chosen):
+            names = row["participating_stores"]
+            is_own = not ignores_others or any(name in stores for name in names)
+            if is_own and "run" not in row and not workflows_in(names):
+                record = CoordinationRecord.from_engine(row)
+                found = mistakes_of_open(record, stores, ignores_others=ignores_others)
+                yield record.coordination_id, "; ".join(found) or None

@@ -41,6 +41,9 @@ class Inspector(Blocking, async_class=_Inspector):
     locks_graph = blocking(_Inspector.locks_graph)
     cluster = blocking(_Inspector.cluster)
     runs = blocking(_Inspector.runs)
+    dead_letters = blocking(_Inspector.dead_letters)
+    projections = blocking(_Inspector.projections)
+    read_stream = blocking(_Inspector.read_stream)
     queues = blocking(_Inspector.queues)
     schedules = blocking(_Inspector.schedules)
 

@@ -45,7 +45,7 @@ async def wait_for_open(service: CoordinationService) -> None:
     for coordination_id in await service.list_active_coordinations():
         found = await service.describe(coordination_id)
         # Skip workflow runs, which may be waiting for a message that only the check sends.
-        if found is not None and not workflows_in(found.participating_stores):
+        if found and found.has_begun and not workflows_in(found.participating_stores):
             await service.wait_for(coordination_id, _END_SECONDS)
 
 
@@ -54,7 +54,7 @@ async def points_of(service: CoordinationService) -> list[str]:
     points: dict[str, None] = {}
     for record in await service.history(limit=1000):
         found = await service.describe(record.coordination_id)
-        if found is None:
+        if found is None or not record.has_begun:
             continue
         has_steps = found.coordination_type in _TYPES_WITH_STEPS
         is_undone = str(found.decision).lower() == "abort"

@@ -186,7 +186,8 @@ impl Core {
                     Some(hop) if !hop.request.is_withdrawn() => {
                         let id = hop.request.id.clone();
                         let resolve = |waiter| {
-                            let command = Command::Resolve { decision, reason, waiter };
+                            let command =
+                                Command::Resolve { decision, reason, is_mark: false, waiter };
                             core.post(Message::Command { id, command });
                         };
                         answer_of(resolve).await?;

@@ -26,9 +26,6 @@ impl Core {
 
     /// Wraps a caller's waiter, so that the result is reported even if the caller has left.
     pub(crate) fn reporting(&self, request: &Arc<CoordinationRequest>, waiter: Waiter) -> Waiter {
-        if self.ports.bus.is_none() {
-            return waiter;
-        }
         let this = self.this.clone();
         let request = Arc::clone(request);
         waiter.from_answer(move |answer: Result<CoordinationResult, EngineError>| {
@@ -49,6 +46,9 @@ impl Core {
     ) {
         if !result.is_unreported {
             return;
+        }
+        if let Some(request) = request {
+            self.note_refusal(request, result);
         }
         let outcome = &result.outcome;
         let now = self.clock.now();

@@ -5,12 +5,10 @@
 //! its response comes from the journal.
 //!
 //! Handles commands for a coordination that this process does not drive.
-//! An abort is written as a decision to the shared journal, after it has won in the consensus
-//! service if there is one. The owning process finds it when it tries to make its own decision, and
-//! follows it. A workflow run gets a message instead.
-//! Invariants: only a two-phase commit is aborted
-//! this way, because its process reports no outcome before the decision is recorded. An existing
-//! decision is never contradicted.
+//! They are passed to its owner (`forwarding`), and a workflow run gets a message. The abort of a
+//! two-phase commit does not wait for the owner: it is written as a decision, after it has won in
+//! the consensus service if there is one. That is safe, because the owner reports no outcome before
+//! the decision is recorded. Invariant: an existing decision is never contradicted.
 //!
 //! Defers commands and requests until the entry with their id can accept them.
 //! An entry cannot accept them while its begin record is unacknowledged, while it is being
@@ -24,16 +22,24 @@
 //! so recovery finishes them if this process does not.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::base::reply::answer_of;
+use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal};
+use crate::journal::notices::Order;
+use crate::journal::unstarted;
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::intervention::Contradiction;
+use crate::model::outcome::{
+    Acknowledgement, CoordinationResult, Decision, Outcome, OutcomeKind, StoreSummary,
+    TransactionState,
+};
 use crate::model::record::{Reason, Record};
-use crate::model::request::CoordinationRequest;
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
+use crate::participants::DeliveryCall;
 use crate::protocol::operator::{self, Rejection, redrive_reason};
 use crate::protocol::reused_id::Reader;
 use crate::protocol::{Input, ProtocolError};
@@ -54,10 +60,14 @@ use crate::engine::{Coordinator, Found, Waiter};
 pub(crate) const NOT_WAITING: &str =
     "it is not waiting for an operator; wait for it to finish, or abort it";
 
+/// How long an abort waits for a last resource whose statements it has cancelled.
+const CANCEL_WAIT: Duration = Duration::from_secs(2);
+const CANCEL_POLL: Duration = Duration::from_millis(20);
+
 /// A command for one coordination.
 pub(crate) enum Command {
     Abort { reason: String, reply: EngineReply<bool> },
-    Resolve { decision: Decision, reason: String, waiter: Waiter },
+    Resolve { decision: Decision, reason: String, is_mark: bool, waiter: Waiter },
     Redrive { operation_id: String, reason: Option<String>, reply: EngineReply<bool> },
 }
 
@@ -78,6 +88,15 @@ impl Entry {
             return;
         }
         let view = self.machine.view();
+        if view.decision == Some(Decision::Abort) {
+            // The locks are held until every store has voted.
+            let preparing =
+                |it: &&StoreSummary| it.prepare_asked_at.is_some() && it.voted_at.is_none();
+            let stores = view.stores.iter().filter(preparing);
+            stores
+                .filter_map(|it| core.ports.store(&it.store))
+                .for_each(|it| it.cancel(self.id(), ""));
+        }
         for command in std::mem::take(&mut self.commands) {
             match command {
                 // A consensus service or a last resource may still respond with a commit.
@@ -110,6 +129,23 @@ impl Entry {
 }
 
 impl Coordinator {
+    /// Like [`Coordinator::resolve`], after an operator has repaired the stores that contradict the
+    /// decision. They discard what they still have of the change.
+    pub fn mark(&self, id: CoordinationId, decision: Decision, reason: String, waiter: Waiter) {
+        let core = Arc::clone(&self.core);
+        self.core.ports.runtime.spawn_boxed(async move {
+            let mark = |waiter| {
+                let command = Command::Resolve { decision, reason, is_mark: true, waiter };
+                core.post(Message::Command { id: id.clone(), command });
+            };
+            let marked = async {
+                let result = answer_of(mark).await?;
+                core.discard_repaired(&id).await.map(|()| result)
+            };
+            waiter.send(marked.await);
+        });
+    }
+
     /// Aborts a saga of this process, because a store cannot end a step that has used up its time.
     pub fn fail_step(&self, id: CoordinationId, reason: String) {
         self.core.post_work(move |state, core| {
@@ -137,7 +173,7 @@ impl EngineState {
                 if entry.machine.run().is_some() {
                     core.command_run(id, command);
                 } else if is_choreographed(request)
-                    && let Command::Resolve { decision, reason, waiter } = command
+                    && let Command::Resolve { decision, reason, waiter, .. } = command
                 {
                     let saga = (Arc::clone(request), entry.begin_time());
                     core.resolve_saga(saga, (decision, reason), waiter);
@@ -166,18 +202,28 @@ impl EngineState {
                 };
                 if entry.machine.is_aborting() && !Bug::AcknowledgesAbortEarly.is_planted() {
                     entry.commands.push(Command::Abort { reason, reply });
+                } else if let Some((last, _)) = entry.machine.last_resource()
+                    && entry.machine.view().decision.is_none()
+                {
+                    core.cancel_last_resource(entry.machine.request(), last, reply);
                 } else {
                     reply.send(Ok(entry.machine.is_aborting()));
                 }
                 effects
             }
-            Command::Resolve { decision, reason, waiter } => {
-                let input = Input::Resolved { decision, reason: reason.clone() };
+            Command::Resolve { decision, reason, is_mark, waiter } => {
+                let input = if is_mark
+                    && entry.machine.request().kind == CoordinationType::TwoPhaseCommit
+                {
+                    Input::Marked { decision, reason: reason.clone() }
+                } else {
+                    Input::Resolved { decision, reason: reason.clone() }
+                };
                 let effects = match entry.machine.step(now, input) {
                     Ok(effects) => effects,
                     Err(error) => return waiter.send(Err(not_resolvable(entry.id(), &error))),
                 };
-                entry.commands.push(Command::Resolve { decision, reason, waiter });
+                entry.commands.push(Command::Resolve { decision, reason, is_mark, waiter });
                 effects
             }
             Command::Redrive { operation_id, reason, reply } => {
@@ -235,9 +281,9 @@ impl EngineState {
                 Input::Resolved { decision, reason: reason.clone() },
                 operator::Command::Resolve(decision).reason(reason),
             ),
-            Command::Resolve { decision, reason, waiter } => {
+            Command::Resolve { decision, reason, is_mark, waiter } => {
                 let if_unknown = cannot_resolve(&id, &NOT_WAITING);
-                return core.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
+                return core.resolve_elsewhere(id, (decision, reason, is_mark), if_unknown, waiter);
             }
             Command::Redrive { .. } => return core.command_elsewhere(id, command),
         };
@@ -271,9 +317,9 @@ impl Core {
     pub(crate) fn command_elsewhere(&self, id: CoordinationId, command: Command) {
         match command {
             Command::Abort { reason, reply } => self.abort_elsewhere(&id, reason, reply),
-            Command::Resolve { decision, reason, waiter } => {
+            Command::Resolve { decision, reason, is_mark, waiter } => {
                 let if_unknown = EngineError::NotFound { id: id.to_string() };
-                self.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
+                self.resolve_elsewhere(id, (decision, reason, is_mark), if_unknown, waiter);
             }
             Command::Redrive { operation_id, reason, reply } => {
                 self.redrive_elsewhere(&operation_id, (Some(&id), reason), reply);
@@ -285,58 +331,164 @@ impl Core {
     fn abort_elsewhere(&self, id: &CoordinationId, reason: String, reply: EngineReply<bool>) {
         let (this, same_id) = (self.this.clone(), id.clone());
         let found = reply.after(move |found: Option<Found>, reply| {
-            let Some(Found { stored, .. }) = found else { return reply.send(Ok(false)) };
-            match this.upgrade() {
-                Some(core) if is_open_run(&stored) => {
+            match (found.map(|it| it.stored), this.upgrade()) {
+                (Some(stored), Some(core)) if is_open_run(&stored) => {
                     core.command_run(same_id, Command::Abort { reason, reply });
                 }
-                Some(core) => core.decide_abort(&stored, &reason, reply),
-                None => reply.send(Ok(is_aborting(&stored))),
+                (Some(stored), Some(core)) => core.decide_abort(&stored, &reason, reply),
+                (None, Some(core)) => core.withdraw_elsewhere(same_id, reason, reply),
+                (stored, None) => reply.send(Ok(stored.as_ref().is_some_and(is_aborting))),
             }
         });
         self.find_stored(id, found);
     }
 
-    /// Handles an operator's decision. It succeeds only if the journal already has the same
-    /// decision and nothing is waiting for an operator. Responds with `if_unknown` if the journal
-    /// does not know the id.
+    /// Aborts a request that is waiting in another process, if there is one.
+    fn withdraw_elsewhere(
+        self: Arc<Self>,
+        id: CoordinationId,
+        reason: String,
+        reply: EngineReply<bool>,
+    ) {
+        self.ports.runtime.clone().spawn_boxed(async move {
+            match unstarted::is_waiting(&*self.ports.journal, &id).await {
+                Ok(false) => reply.send(Ok(false)),
+                Ok(true) => self.pass_to_owner(id, (Order::Withdraw, Some(reason)), reply),
+                Err(error) => reply.send(Err(error.into())),
+            }
+        });
+    }
+
+    /// Cancels the statements of a last resource, and responds with whether it has rolled back.
+    fn cancel_last_resource(
+        &self,
+        request: &CoordinationRequest,
+        last: usize,
+        reply: EngineReply<bool>,
+    ) {
+        let (Some(store), Some(core)) =
+            (self.ports.store(&request.stores[last]), self.this.upgrade())
+        else {
+            return reply.send(Ok(false));
+        };
+        let id = request.id.clone();
+        store.cancel(&id, "");
+        self.ports.runtime.spawn_boxed(async move {
+            let until = tokio::time::Instant::now() + CANCEL_WAIT;
+            let decision = loop {
+                tokio::time::sleep(CANCEL_POLL).await;
+                let found = answer_of(|reply| core.describe(id.clone(), reply)).await;
+                match found.map(|found| found.and_then(|it| it.stored.decision)) {
+                    Ok(None) if tokio::time::Instant::now() < until => {}
+                    decision => break decision,
+                }
+            };
+            reply.send(decision.map(|it| it == Some(Decision::Abort)));
+        });
+    }
+
+    /// Tells this service's stores to discard a commit that an operator has replaced by a repair.
+    /// The sweep does the same, so nothing is lost if this fails.
+    async fn discard_repaired(&self, id: &CoordinationId) -> Result<(), EngineError> {
+        let found = answer_of(|reply| self.ports.journal.find(id.clone(), reply)).await?;
+        let Some(stored) = found.filter(|it| it.decision == Some(Decision::Commit)) else {
+            return Ok(());
+        };
+        let repaired: Vec<_> = stored.stores_with(&[Contradiction::Repaired]).cloned().collect();
+        for name in repaired {
+            let Some(store) = self.ports.store(&name).filter(|it| it.abilities().lists_prepared)
+            else {
+                continue;
+            };
+            let timeout = self.ports.options.commit_timeout;
+            let attempt = self.attempt_for(&**store, stored.created_at);
+            let call =
+                DeliveryCall { id: id.clone(), timeout, attachment: None, receipt: None, attempt };
+            let listed = answer_of(|reply| store.list_prepared(reply)).await;
+            if listed.is_ok_and(|ids| !ids.contains(id)) {
+                continue;
+            }
+            let answer = answer_of(|reply| store.abort(call, reply)).await;
+            if !matches!(answer, Acknowledgement::Done | Acknowledgement::NeverPrepared) {
+                tracing::warn!(
+                    coordination = %id,
+                    store = %name,
+                    "the store has not yet discarded the change that it rejected; will retry"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles an operator's decision. Responds with `if_unknown` if the journal does not know the
+    /// id.
     fn resolve_elsewhere(
         &self,
         id: CoordinationId,
-        (decision, reason): (Decision, String),
+        (decision, reason, is_mark): (Decision, String, bool),
         if_unknown: EngineError,
         waiter: Waiter,
     ) {
         let (same_id, this) = (id.clone(), self.this.clone());
         let reply = waiter.after(move |found: Option<Found>, waiter| {
             let Some(Found { stored, .. }) = found else { return waiter.send(Err(if_unknown)) };
-            if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {
-                return core.command_run(same_id, Command::Resolve { decision, reason, waiter });
+            let Some(core) = this.upgrade() else { return };
+            if is_open_run(&stored) {
+                let command = Command::Resolve { decision, reason, is_mark, waiter };
+                return core.command_run(same_id, command);
             }
-            let is_open_saga = is_choreographed(&stored.request) && stored.completed_at.is_none();
-            if let Some(core) = this.upgrade().filter(|_| is_open_saga) {
+            if let Some(outcome) = &stored.outcome {
+                let agrees = stored.decision == Some(decision);
+                let result = agrees.then(|| found_result(&stored));
+                return waiter.send(result.ok_or_else(|| already_finished(&same_id, outcome)));
+            }
+            if is_choreographed(&stored.request) {
                 let saga = (stored.request, stored.created_at);
                 return core.resolve_saga(saga, (decision, reason), waiter);
             }
-            let is_parked = stored.outcome.is_none() && stored.state == TransactionState::Failed;
-            if stored.decision == Some(decision) && !is_parked {
-                return waiter.send(Ok(found_result(&stored)));
+            // The caller applies a held change first, which needs its store.
+            let lacks_store =
+                stored.stores_with(&[Contradiction::Held]).any(|it| core.ports.store(it).is_none());
+            if lacks_store && !is_mark && decision == Decision::Commit {
+                return waiter.send(Err(cannot_resolve(&same_id, &Rejection::Held)));
             }
-            let reason = "another live process is running it; resolve it in that process";
-            waiter.send(Err(match &stored.outcome {
-                Some(outcome) => already_finished(&same_id, outcome),
-                None => cannot_resolve(&same_id, &reason),
-            }));
+            let order = if is_mark { Order::Mark(decision) } else { Order::Resolve(decision) };
+            let (id, same) = (same_id.clone(), Arc::clone(&core));
+            let read = waiter.after(move |_: bool, waiter| same.result_in_journal(&id, waiter));
+            core.pass_to_owner(same_id, (order, Some(reason)), read);
         });
         self.find_stored(&id, reply);
+    }
+
+    fn result_in_journal(&self, id: &CoordinationId, waiter: Waiter) {
+        let unknown = EngineError::NotFound { id: id.to_string() };
+        let result = |found: Result<Option<Found>, EngineError>| -> Result<CoordinationResult, _> {
+            found?.map(|it| found_result(&it.stored)).ok_or(unknown)
+        };
+        self.find_stored(id, waiter.from_answer(result));
     }
 
     /// Aborts a coordination that another process may be driving, unless it decides first.
     fn decide_abort(&self, stored: &StoredCoordination, reason: &str, reply: EngineReply<bool>) {
         let Some(record) = operator::abort_next_to_owner(stored, reason) else {
+            use CoordinationType::{SagaOrchestration, TwoPhaseCommit};
+            let is_open = stored.decision.is_none() && stored.completed_at.is_none();
+            if is_open && matches!(stored.request.kind, TwoPhaseCommit | SagaOrchestration) {
+                let command = (Order::Abort, Some(reason.to_owned()));
+                return self.pass_to_owner(stored.request.id.clone(), command, reply);
+            }
             return reply.send(Ok(is_aborting(stored)));
         };
         let (id, epoch) = (stored.request.id.clone(), stored.epoch);
+        let (this, same_id, command) =
+            (self.this.clone(), id.clone(), (Order::Abort, Some(reason.to_owned())));
+        let reply = reply.from_answer(move |is_aborted: Result<bool, EngineError>| {
+            // Otherwise the owner would notice the decision only once all stores have voted.
+            if let Some(core) = this.upgrade().filter(|_| is_aborted == Ok(true)) {
+                core.pass_to_owner(same_id, command, Reply::new(drop));
+            }
+            is_aborted
+        });
         let Some(consensus) = self.ports.consensus.clone() else {
             return self.record_abort(&id, epoch, record, reply);
         };
@@ -426,6 +578,11 @@ pub(crate) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> Engine
 /// Explains why a state machine has rejected an operator's decision.
 pub(crate) fn not_resolvable(id: &CoordinationId, error: &ProtocolError) -> EngineError {
     match error {
+        ProtocolError::Impossible { input: "Marked", .. } => {
+            let reason =
+                "its decision is still being sent to a store; wait until every store has responded";
+            cannot_resolve(id, &reason)
+        }
         ProtocolError::Impossible { .. } => cannot_resolve(id, &NOT_WAITING),
         other => cannot_resolve(id, other),
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::journal::notices::Order;
 use crate::journal::runs::{RunFilter, RunQuery};
 use crate::journal::{HistoryFilter, Journal, JournalError, JournalReply, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
@@ -266,7 +267,7 @@ impl EngineState {
 }
 
 impl Core {
-    /// Rejects a redrive of a step that another process drives, and says where to redrive it.
+    /// Redrives a step that another process drives.
     pub(crate) fn redrive_elsewhere(
         &self,
         operation_id: &str,
@@ -274,6 +275,7 @@ impl Core {
         reply: EngineReply<bool>,
     ) {
         let (operation, coordination) = (operation_id.to_owned(), coordination.cloned());
+        let only = coordination.clone();
         let found = self.reply(move |core, letters: Letters| {
             let chosen =
                 letters.and_then(|letters| choose(letters, &operation, coordination.as_ref()));
@@ -281,21 +283,19 @@ impl Core {
                 let body = MessageBody::Retry { call: Some(call), reason };
                 return core.send(run, Text::default(), body, reply);
             }
-            reply.send(match chosen {
-                Ok(None) => Ok(false),
-                Ok(Some(letter)) => Err(EngineError::CannotRedrive {
-                    operation,
-                    reason: format!(
-                        "another process is running coordination '{}'; redrive it there, or, if \
-                         that process is dead, wait for this process to take over the \
-                         coordination and try again",
-                        letter.coordination
-                    ),
-                }),
-                Err(error) => Err(error),
-            });
+            match chosen {
+                Ok(None) => reply.send(Ok(false)),
+                Ok(Some(letter)) => {
+                    core.pass_to_owner(
+                        letter.coordination,
+                        (Order::Redrive(operation), reason),
+                        reply,
+                    );
+                }
+                Err(error) => reply.send(Err(error)),
+            }
         });
-        dead_letters(&self.ports.journal, None, usize::MAX, found);
+        dead_letters(&self.ports.journal, only, usize::MAX, found);
     }
 }
 

@@ -1,15 +1,17 @@
-//! Aborts, resolves or redrives a coordination that no live process drives. This is for programs
-//! that have no service.
+//! Aborts, resolves or redrives a coordination for a program that has no service.
 //!
 //! It writes what `protocol::operator` decides, and the process that adopts the coordination
-//! follows that. Invariant: a live process's coordination is left to that process.
+//! follows that. Invariant: a live process's coordination is changed only by that process, to which
+//! the command is passed (`forwarding`).
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::base::clock::now;
 use crate::base::reply::{Lost, Reply, channel};
+use crate::journal::notices::Order;
 use crate::journal::runs::RunSupport;
+use crate::journal::unstarted::is_waiting;
 use crate::journal::{
     Answer, AnswerSink, Append, Journal, JournalError, JournalStatus, StoredCoordination,
 };
@@ -21,8 +23,10 @@ use crate::model::value::Text;
 use crate::model::workflow::run::{Message, MessageBody};
 use crate::protocol::operator::{self, Action, Command, Rejection};
 
+use super::board::Board;
 use super::commands::cannot_resolve;
 use super::dead_letters::{choose, dead_letters};
+use super::forwarding::Sent;
 use crate::engine::choreography::{Hops, find_hops, is_choreographed};
 use crate::engine::error::EngineError;
 use crate::engine::known::has_consensus;
@@ -43,6 +47,39 @@ pub fn execute(
     command: Command,
     reason: &str,
 ) -> Result<StoredCoordination, EngineError> {
+    execute_or_mark(journal, id, (command, false), reason)
+}
+
+/// Like [`execute`] for an abort, which also reaches a request that is waiting for a lock.
+pub fn abort(
+    journal: &Arc<dyn Journal>,
+    id: &CoordinationId,
+    reason: &str,
+) -> Result<bool, EngineError> {
+    match execute(journal, id, Command::Abort, reason) {
+        Err(EngineError::NotFound { .. }) if block_on(is_waiting(&**journal, id))? => {
+            Ok(forward(journal, vec![(id.clone(), Order::Withdraw)], Some(reason))? > 0)
+        }
+        result => result.map(|_| true),
+    }
+}
+
+/// Like [`execute`], for an operator's decision after a manual repair (`operator::mark`).
+pub fn mark(
+    journal: &Arc<dyn Journal>,
+    id: &CoordinationId,
+    decision: Decision,
+    reason: &str,
+) -> Result<StoredCoordination, EngineError> {
+    execute_or_mark(journal, id, (Command::Resolve(decision), true), reason)
+}
+
+fn execute_or_mark(
+    journal: &Arc<dyn Journal>,
+    id: &CoordinationId,
+    (command, is_mark): (Command, bool),
+    reason: &str,
+) -> Result<StoredCoordination, EngineError> {
     let stored = match command {
         Command::Abort => find(journal, id)?,
         Command::Resolve(_) => find_for_resolving(journal, id)?,
@@ -51,22 +88,28 @@ pub fn execute(
         Command::Abort => EngineError::CannotAbort { id: id.to_string(), reason: reason.into() },
         Command::Resolve(_) => cannot_resolve(id, &reason),
     };
-    match decide(&**journal, &stored, command, reason)? {
+    let action = if is_mark && stored.decision.is_some() {
+        operator::mark(&stored, command.decision(), reason)
+    } else {
+        decide(&**journal, &stored, command, reason)?
+    };
+    match action {
         Ok(Action::Nothing) => {}
         Ok(Action::Send(body)) => {
             if !send(journal, id, Text::default(), body)? {
                 return Err(reject("the run has finished in the meantime"));
             }
         }
+        Err(Rejection::Held) => return Err(reject(&Rejection::Held.to_string())),
         _ if stored.run.is_none() && is_driven(journal, &stored)? => {
-            return Err(reject(match command {
-                Command::Abort => {
-                    "a live process is running it; abort it there with service.abort_coordination()"
-                }
-                Command::Resolve(_) => {
-                    "a live process is running it; resolve it there with service.resolve()"
-                }
-            }));
+            let order = match command {
+                Command::Abort => Order::Abort,
+                Command::Resolve(decision) if is_mark => Order::Mark(decision),
+                Command::Resolve(decision) => Order::Resolve(decision),
+            };
+            if forward(journal, vec![(stored.request.id.clone(), order)], Some(reason))? == 0 {
+                return Err(reject("it is decided, or depends on work that has already started"));
+            }
         }
         Ok(Action::Record(records)) => append(journal, &stored, records)?,
         Err(rejection) => return Err(reject(&rejection.to_string())),
@@ -87,6 +130,32 @@ fn decide(
         return Ok(Err(Rejection::ConsensusDecides));
     }
     Ok(action)
+}
+
+/// Passes commands to the live processes that drive their coordinations. Returns the number that
+/// have had their effect, or else the first error.
+fn forward(
+    journal: &Arc<dyn Journal>,
+    commands: Vec<(CoordinationId, Order)>,
+    reason: Option<&str>,
+) -> Result<usize, EngineError> {
+    let (journal, board) = (&**journal, &Board::default());
+    let responses = commands.into_iter().map(|(id, order)| {
+        Sent::new((journal, board), id, order, reason.map(str::to_owned)).response(journal, board)
+    });
+    let responses: Vec<_> = responses.collect();
+    let responses =
+        block_on(async { Ok::<_, JournalError>(futures_util::future::join_all(responses).await) })?;
+    let count = responses.iter().filter(|it| **it == Ok(true)).count();
+    responses.into_iter().find_map(Result::err).filter(|_| count == 0).map_or(Ok(count), Err)
+}
+
+/// Runs a query of a journal on this thread, which must not belong to a runtime.
+pub fn block_on<T>(
+    query: impl Future<Output = Result<T, JournalError>>,
+) -> Result<T, JournalError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime.map_err(|error| JournalError::unavailable("", error))?.block_on(query)
 }
 
 fn is_driven(journal: &Arc<dyn Journal>, stored: &StoredCoordination) -> Result<bool, EngineError> {
@@ -177,10 +246,8 @@ pub fn redrive(
     }
     let stored = find(journal, &letter.coordination)?;
     if is_driven(journal, &stored)? {
-        return Err(EngineError::CannotRedrive {
-            operation: operation_id.to_owned(),
-            reason: "a live process is running it; redrive it there with service.redrive()".into(),
-        });
+        let command = (letter.coordination, Order::Redrive(operation_id.to_owned()));
+        return Ok(forward(journal, vec![command], reason.as_deref())? > 0);
     }
     let Some(record) = operator::redrive(&stored, operation_id, reason.as_deref()) else {
         return Ok(false);
@@ -190,8 +257,7 @@ pub fn redrive(
 }
 
 /// Like [`redrive`], but for many parked steps, each identified by its operation id and
-/// coordination id. Returns the number redriven. Steps that belong to live processes or are no
-/// longer parked are skipped.
+/// coordination id. Returns the number redriven. Steps that are no longer parked are skipped.
 pub fn redrive_all(
     journal: &Arc<dyn Journal>,
     steps: &[(String, CoordinationId)],
@@ -200,7 +266,7 @@ pub fn redrive_all(
     let status: JournalStatus = query(|reply| journal.status(reply))?;
     let (writer, mut redriven) = (Writer::attach(journal), 0);
     for chunk in steps.chunks(BATCH) {
-        let mut batch = Vec::with_capacity(chunk.len());
+        let (mut batch, mut driven) = (Vec::with_capacity(chunk.len()), Vec::new());
         for (operation_id, id) in chunk {
             let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
             if found.is_none() {
@@ -211,15 +277,17 @@ pub fn redrive_all(
                     message_for(&run, Text::default(), MessageBody::Retry { call, reason })
                 }));
             }
-            let Some(stored) = found.filter(|it| !status.instances_alive.contains(&it.owner))
-            else {
+            let Some(stored) = found else { continue };
+            if status.instances_alive.contains(&stored.owner) {
+                driven.push((id.clone(), Order::Redrive(operation_id.clone())));
                 continue;
-            };
+            }
             let record = operator::redrive(&stored, operation_id, reason);
             batch.extend(record.map(|record| forced(&stored, record)));
         }
         let answers = writer.write(batch)?;
         redriven += answers.iter().filter(|it| matches!(it, Answer::Recorded)).count();
+        redriven += forward(journal, driven, reason)?;
     }
     Ok(redriven)
 }

@@ -22,7 +22,7 @@ use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{StoredCoordination, Unrecorded};
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::intervention::Intervention;
+use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::outcome::{Decision, StoreSummary, TransactionState};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
@@ -208,6 +208,9 @@ impl Core {
             }) => {
                 // An operator may have resolved it against its decision.
                 match (decision, end.state) {
+                    _ if stored.stores_with(&[Contradiction::Repaired]).any(|it| it == name) => {
+                        Decision::Abort
+                    }
                     (Some(Decision::Commit), TransactionState::Committed)
                         if may_have_prepared(stored, name) || !self.ports.stores[store].2 =>
                     {

@@ -345,6 +345,8 @@ pub(crate) fn end(decision: Decision) -> Record {
         voted_at: Some(Timestamp(20)),
         delivery_asked_at: Some(Timestamp(30)),
         contradiction: None,
+        resolution: None,
+        lock_wait_us: 0,
         acknowledged_at: Some(Timestamp(40)),
         attempts: 1,
     };

@@ -105,7 +105,9 @@ def test_a_bad_request_is_refused_and_nothing_happens(
             for word in words:
                 assert word.lower() in str(result.error_message).lower()
             assert ledgers["left"].calls == ledgers["right"].calls == []
-            assert list(await service.history()) == []
+            assert [(it.has_begun, it.code) for it in await service.history()] == [
+                (False, result.code)
+            ]
             # A rejected id is not used up.
             assert (await service.coordinate_transaction(request("t1"))).success
 

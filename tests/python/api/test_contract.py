@@ -181,7 +181,8 @@ SIGNATURES = {
     "CoordinationService.recover": "(self)",
     "CoordinationService.wait_for": "(self, coordination_id, timeout=None)",
     "CoordinationService.history": (
-        "(self, *, state=None, coordination_type=None, store=None, since=None, limit=100)"
+        "(self, *, state=None, coordination_type=None, store=None, since=None, metadata=None, "
+        "failing_store=None, failure_kind=None, limit=100)"
     ),
     "CoordinationService.describe": "(self, coordination_id)",
     "CoordinationService.read_stream": "(self, stream_id, from_version=0, limit=None)",

@@ -25,7 +25,7 @@ MODULES = {
     "_event_handler": "CoordinationEventHandler",
     "_events": "IEventBus Subscription ParkedEvent",
     "_explain": "CoordinationPlan StorePart",
-    "_latency": "Latency LatencyRow",
+    "_latency": "Latency LatencyRow StoreLatency",
     "_lock_managers": "LocalLockManager PostgresLockManager ZooKeeperLockManager",
     "_lock_views": "LockTable WaitGraph",
     "_locks": "IDistributedLockManager LockAcquisitionResult LockInfo ActiveLock Deadlock",

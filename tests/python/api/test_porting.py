@@ -601,16 +601,16 @@ async def test_any_service_aborts_a_transaction_if_its_proposal_wins(consensus, 
         await until(lambda: other.get_coordination_status("a"))
         if case == "loses":
             assert await consensus.propose_coordination_decision("a", "COMMIT", {})
-        assert await other.abort_coordination("a", "not wanted") is (case == "wins")
+        assert await other.abort_coordination("a", "not wanted") is (case != "loses")
         assert not await other.abort_coordination("unknown", "not wanted")
         assert await consensus.get_consensus_status("unknown") is None
         store.proceed.set()
         result = await running
         final = (await other.wait_for("a")).final_state
-        expected = "ABORT" if case == "wins" else "COMMIT"
+        expected = "COMMIT" if case == "loses" else "ABORT"
         assert (await consensus.get_consensus_status("a"))["decision"] == expected
-    assert result.success is (final is TransactionState.COMMITTED) is (case != "wins")
-    assert (len(store.saved), store.staged) == (case != "wins", {})
+    assert result.success is (final is TransactionState.COMMITTED) is (case == "loses")
+    assert (len(store.saved), store.staged) == (case == "loses", {})
 
 
 def test_a_blank_address_is_rejected(tmp_path):

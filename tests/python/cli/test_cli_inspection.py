@@ -6,7 +6,6 @@ import asyncio
 import csv
 import io
 import json
-import os
 import shutil
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -83,15 +82,13 @@ def test_stuck_says_of_each_why_and_the_next_step(journal: str, told: Any) -> No
     assert "it will be finished" in kinds["orphan"]["next_step"]
 
 
-def test_a_parked_step_has_its_process_and_its_time_also_after_a_restart(
-    journal: str, told: Any
-) -> None:
+def test_a_parked_step_has_its_time_also_after_a_restart(journal: str, told: Any) -> None:
     def parked() -> dict[str, Any]:
         found = told("stuck", "--journal", journal)[1]
         return next(each for each in found if each["coordination_id"] == "parked")
 
     async def restarted() -> dict[str, Any]:
-        # Without a control socket, the command line can only name the process.
+        # Without a control socket, the command is passed through the journal.
         silent = {"control": {"enabled": False}}
         stores = {"bank": Participant("bank")}
         async with CoordinationService(stores, journal=journal, config=silent) as service:
@@ -100,7 +97,7 @@ def test_a_parked_step_has_its_process_and_its_time_also_after_a_restart(
 
     before, now = parked(), asyncio.run(restarted())
     assert now["since"] == before["since"]
-    assert f"process {os.getpid()} on this machine" in now["next_step"]
+    assert now["next_step"] == before["next_step"]
 
 
 def test_nothing_is_stuck_after_the_recommended_steps(journal: str, told: Any) -> None:
@@ -506,7 +503,7 @@ CASES: list[tuple[dict[str, Any], bool, float, str | None, str]] = [
     (COMMITTING, False, 60, "orphaned", "it will be finished"),
     ({}, False, 60, "orphaned", "rolled back, unless its last resource"),
     ({"coordination_type": SAGA}, False, 60, "orphaned", "will resume where it stopped"),
-    ({"state": TransactionState.FAILED}, True, 60, "operator", "service.resolve() in process 7"),
+    ({"state": TransactionState.FAILED}, True, 60, "operator", "unanimity resolve t1"),
     ({"state": TransactionState.FAILED}, False, 60, "operator", "unanimity resolve t1"),
 ]
 

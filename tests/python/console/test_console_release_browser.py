@@ -83,7 +83,7 @@ def test_a_bad_release_is_found_and_repaired_from_the_overview(tmp_path: Path) -
         with release(EUR=1) as running:
             running.run(take_orders(running.service))
             page.goto(f"{running.url}/enter?token={quote(TOKEN)}")
-            expect(headline).to_have_text("High failure rate: 30 runs failed")
+            expect(headline).to_have_text("1 alert is firing, and 30 runs failed")
             folder = ROOT / "docs" / "operate" if os.environ.get("UPDATE_DOCS") else tmp_path
             page.screenshot(
                 path=folder / "console.png", full_page=True, style=".place { display: none }"

@@ -108,7 +108,7 @@ def test_a_repair_ends_the_alert_without_a_restart(tmp_path):
     ):
         for id in "ab":
             runs.start(running, mail, "bad", id=id, until="failed")
-        eventually(lambda: "<h1>High failure rate: 2 runs failed<" in ask("/").body)
+        eventually(lambda: "<h1>1 alert is firing, and 2 runs failed<" in ask("/").body)
         fixed.add("bad")
         rerun(ask, {"workflow": "mail", "state": "failed"})
         eventually(lambda: "<h1>Everything is running normally<" in ask("/").body)

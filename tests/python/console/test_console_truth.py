@@ -85,6 +85,23 @@ def test_recovery_does_not_apply_a_marked_change(tmp_path, outcome):
         assert running.run(store.get("t")) is None
 
 
+@pytest.mark.parametrize("is_staged", [True, False])
+@pytest.mark.parametrize("outcome", ["commit", "abort"])
+def test_a_mark_without_a_service_keeps_the_repair(tmp_path, outcome, is_staged):
+    journal, store = tmp_path / "j.db", Picky(str(tmp_path)) if is_staged else Refusing()
+    with running_service(journal, {"search": store}) as running:
+        tear(running, "t", "search")
+    store = Picky(str(tmp_path)) if is_staged else store
+    store.is_strict = False
+    with console(journal) as ask:
+        assert ">Retry<" not in ask("/coordination", id="t").body
+        press(ask, "t", outcome)
+        assert re.search("Ada.*resolved.*by hand", Outline(ask("/operators")).text)
+    with running_service(journal, {"search": store}) as running:
+        eventually(lambda: running.run(store.list_prepared_transactions()) == [])
+        assert running.run(store.get("t")) is None
+
+
 def test_a_mark_is_refused_while_another_store_is_being_told(tmp_path):
     class Down(MemoryStore):
         async def commit_transaction(self, transaction_id):
@@ -182,3 +199,11 @@ def test_all_is_not_well_while_every_request_fails(tmp_path):
         for name in stores:
             running.run(running.service.coordinate_transaction(request(name, name)))
         eventually(lambda: headline(ask) == "The latest coordinations failed")
+
+
+def test_all_is_not_well_while_every_request_is_refused(tmp_path):
+    journal = tmp_path / "j.db"
+    with running_service(journal, {}) as running, console(journal) as ask:
+        for id in "abc":
+            running.run(running.service.coordinate_transaction(request(id, "nowhere")))
+        eventually(lambda: headline(ask) == "The latest requests were refused")

@@ -274,7 +274,7 @@ def test_percentiles_are_lengths_that_were_taken_by_the_nearest_rank() -> None:
 
 def test_no_latency_of_nothing() -> None:
     assert str(Latency([])) == "no coordinations have finished yet"
-    assert Latency([]).to_dict() == {"coordinations": 0, "since": None, "rows": []}
+    assert Latency([]).to_dict() == {"coordinations": 0, "since": None, "rows": [], "stores": []}
 
 
 # ---- frames -----------------------------------------------------------------------------------

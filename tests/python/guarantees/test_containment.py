@@ -367,7 +367,7 @@ async def test_a_block_overwrites_no_repair_that_it_has_not_seen(cell, tmp_path)
                     await append(tx)
                     await service.wait_for("old")
             assert raised.value.code == "transaction.aborted.unseen_repair"
-            assert raised.value.retryable and await service.describe("new") is None
+            assert raised.value.retryable and not (await service.describe("new")).has_begun
             async with service.transaction("new") as tx:
                 await append(tx)
         else:

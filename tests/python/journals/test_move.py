@@ -340,7 +340,7 @@ def load(tmp_path: Path, postgres: PostgresCluster, place: Place) -> Iterator[Lo
 async def states_in(journal: str) -> dict[str, str]:
     async with service_on(journal, {}) as service:
         history = await service.history(limit=10**9)
-    return {record.coordination_id: record.state.value for record in history}
+    return {it.coordination_id: it.state.value for it in history if it.has_begun}
 
 
 def judge(load: Load, postgres: PostgresCluster) -> None:

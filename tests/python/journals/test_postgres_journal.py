@@ -181,7 +181,8 @@ def test_acknowledged_commits_survive_a_server_restart(postgres: PostgresCluster
                 return not await service.history(state="committing")
 
             await until(has_ended, "every end record is written")
-            rows = {row.coordination_id: row.state for row in await service.history(limit=100_000)}
+            history = await service.history(limit=100_000)
+            rows = {row.coordination_id: row.state for row in history if row.has_begun}
         assert set(told.values()) == {Outcome.COMMITTED}
         assert {rows[name] for name in told} == {TransactionState.COMMITTED}
         assert len(stores["left"].values) >= 1

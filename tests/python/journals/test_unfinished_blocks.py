@@ -133,7 +133,8 @@ async def test_new_changes_are_rejected_until_the_export_is_deleted(kind):
     async with opened() as service:
         result = await service.coordinate_transaction(request(operation, kind=kind))
         assert (result.outcome, result.code) == (Outcome.REFUSED, "store.paused")
-        assert str(export()) in result.error_message and await service.describe("new") is None
+        assert str(export()) in result.error_message
+        assert not (await service.describe("new")).has_begun
         shutil.rmtree(export())
         result = await service.coordinate_transaction(request(operation, kind=kind))
         assert result.code != "store.paused"

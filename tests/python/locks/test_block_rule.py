@@ -103,7 +103,7 @@ async def test_a_request_under_a_lost_lock_is_rejected_and_keeps_its_id(manager,
                 requests = [write(kind, kind, 1) for kind in KINDS]
                 results = await asyncio.gather(*map(service.coordinate_transaction, requests))
         assert {(it.outcome, it.code) for it in results} == {(Outcome.REFUSED, "request.lock_lost")}
-        assert not counter.writes() and not await service.history()
+        assert not counter.writes() and not any(it.has_begun for it in await service.history())
         for kind in COVERED:
             async with service.lock(name):
                 await service.coordinate_transaction(write(kind, kind, counter.read() + 1))
@@ -397,7 +397,7 @@ async def test_a_process_that_froze_after_its_check_cannot_begin(place, counter,
                 assert await asyncio.to_thread(process.stdout.readline) == "request.lock_lost\n"
                 assert (await service.coordinate_transaction(write(kind, "first", 7))).success
         assert counter.writes() == {"first": 7}
-        assert [it.coordination_id for it in await service.history()] == ["first"]
+        assert [it.coordination_id for it in await service.history() if it.has_begun] == ["first"]
     finally:
         for each in (service, third):
             await each.close()

@@ -81,7 +81,8 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
             with suppress(InvalidRequest):
                 await retry("ann")
         assert erasure.result().is_complete
-        assert not await service.history() and not await service.describe("pay-ann")
+        assert {it.coordination_id for it in await service.history()} <= {"(erased)"}
+        assert not await service.describe("pay-ann")
         for call in (pay, talk, retry):
             with pytest.raises(InvalidRequest) as raised:
                 await call("ann")

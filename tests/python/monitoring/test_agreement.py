@@ -8,6 +8,8 @@ import random
 import re
 from collections import Counter
 from contextlib import AsyncExitStack
+from contextvars import Context
+from dataclasses import replace
 
 import pytest
 
@@ -26,7 +28,9 @@ from unanimity import (
     MemoryStore,
     Participant,
     Permanent,
+    PrepareResult,
     RaftConsensusService,
+    ZooKeeperLockManager,
     durable,
 )
 from unanimity._observe import run_gauges
@@ -105,10 +109,10 @@ async def journal(request, tmp_path):
     """Functions that return `--journal` for the latest service, and that start another one."""
     async with AsyncExitStack() as stack:
         where, nodes = str(tmp_path / "journal.db"), []
-        if request.param == "postgres":
+        if request.param in ("postgres", "original"):
             postgres = request.getfixturevalue("postgres")
             where = journal_dsn(postgres)
-        elif request.param == "cluster":
+        if request.param in ("cluster", "original"):
             members = [f"{it}=127.0.0.1:{n}" for it, n in zip("abc", free_ports(3), strict=True)]
             for name in "abc":
                 # Frequent snapshots spread the runs over the memory and the archive.
@@ -123,12 +127,18 @@ async def journal(request, tmp_path):
                 )
                 nodes.append(await stack.enter_async_context(node))
 
-        async def start(workflows, alerts=None, **stores):
+        async def start(workflows, alerts=None, timeouts=None, **stores):
             config = {
                 "timeouts": {"drain_seconds": 0},
                 "monitoring": {"alerts": ALERTS if alerts else {"enabled": False}},
             }
+            config["timeouts"] |= timeouts or {}
             more = {"workflows": workflows, "config": config, "alerting_service": alerts}
+            if request.param == "original":
+                locks = ZooKeeperLockManager(
+                    request.getfixturevalue("zookeeper").hosts, f"/{tmp_path.name}"
+                )
+                more |= {"journal": where, "lock_manager": await stack.enter_async_context(locks)}
             service = (
                 CoordinationService(stores, nodes.pop(0), **more)
                 if nodes
@@ -136,7 +146,7 @@ async def journal(request, tmp_path):
             )
             return await stack.enter_async_context(service)
 
-        is_cluster = bool(nodes)
+        is_cluster = request.param == "cluster"
         yield lambda: str(tmp_path / "cba"[len(nodes)]) if is_cluster else where, start
 
 
@@ -331,6 +341,178 @@ async def test_all_reports_agree_about_locks_stores_and_processes(journal):
         await asyncio.to_thread(check, [(it.requester_id, it.state) for it in locks])
     await waiter
     assert [it.coordination_id for it in await inspector.stuck()] == ["e1"]
+
+
+class Gate(MemoryStore):
+    """Its prepare waits for the key "held", and rejects the key "vetoed" slowly."""
+
+    async def prepare_transaction(self, request):
+        key = request.operations[0]["key"]
+        if key == "held":
+            await hang()
+        if key == "vetoed":
+            await asyncio.sleep(0.05)
+            return PrepareResult("gate", "ABORT", "no credit")
+        return await super().prepare_transaction(request)
+
+
+def put_as(user, id, key, *stores):
+    operations = [{"store": it, "type": "put", "key": key, "value": "a secret"} for it in stores]
+    kind = CoordinationType.TWO_PHASE_COMMIT
+    return CoordinationRequest(id, kind, list(stores), operations, 600, metadata={"user": user})
+
+
+EVERY_JOURNAL = pytest.mark.parametrize(
+    "journal",
+    ["file", "postgres", "cluster", pytest.param("original", marks=pytest.mark.long)],
+    indirect=True,
+)
+QUESTIONS = [
+    ({"metadata": {"user": 7}}, ["late", "vetoed"]),
+    ({"metadata": {"user": "7"}, "failure_kind": "lock_timeout"}, ["late"]),
+    ({"metadata": {"user": 70}}, []),
+    ({"failing_store": "gate"}, ["vetoed"]),
+    ({"failure_kind": "invalid"}, ["invalid"]),
+]
+
+
+def check_requests(where):
+    """Check that the commands and the console answer the `QUESTIONS`."""
+    with console(where) as ask:
+        for question, expected in QUESTIONS:
+            query = {
+                name: "{}={}".format(*it.copy().popitem()) if name == "metadata" else it
+                for name, it in question.items()
+            }
+            options = [f"--{name.replace('_', '-')}={it}" for name, it in query.items()]
+            rows = json.loads(run("list", *options, "--json", "--journal", where).stdout)
+            assert [it["coordination_id"] for it in rows] == expected
+            page = ask("/coordinations", **query).body
+            assert re.findall(r'/coordination\?id=(\w+)"', page) == expected
+        for id, state in (("late", "refused"), ("waiter", "waiting")):
+            assert re.search(f"state +{state}", run("show", id, "--journal", where).stdout)
+            assert f"{state} before it started" in Outline(ask("/coordinations", q=id)).text
+        assert "late," in ask("/history.csv", state="refused").body
+        assert "gateprepare" in Outline(ask("/speed")).text
+    assert "raise the limit" in run("list", "--limit=1", "--journal", where).stdout
+
+
+@pytest.mark.long
+@EVERY_JOURNAL
+async def test_all_reports_agree_about_failed_refused_and_waiting_requests(journal):
+    where, start = journal
+    stores = {"gate": Gate(), "stock": MemoryStore()}
+    worker = await start(None, timeouts={"lock_acquisition_timeout_seconds": HOUR}, **stores)
+    observer, send = await start(None), worker.coordinate_transaction
+    inspector = Inspector(where())
+    await send(put_as(1, "good", "lamp", "stock"))
+    await send(put_as(7, "vetoed", "vetoed", "stock", "gate"))
+    await send(put_as(2, "invalid", "lamp", "nowhere"))
+    holder = asyncio.create_task(send(put_as(3, "holder", "held", "stock", "gate")))
+    await until(lambda: observer.get_coordination_status("holder"))
+    late = await send(replace(put_as(7, "late", "held", "stock"), timeout_seconds=1))
+    assert late.failure.kind == "lock_timeout"
+    waiter = asyncio.create_task(send(put_as(4, "waiter", "held", "stock")))
+    await until(lambda: observer.describe("waiter"))
+
+    for reader in (worker, observer, inspector):
+        for question, expected in QUESTIONS:
+            assert [it.coordination_id for it in await reader.history(**question)] == expected
+        refused, waiting = await reader.describe("late"), await reader.describe("waiter")
+        assert (refused.has_begun, refused.code, refused.failure) == (
+            False,
+            late.code,
+            late.failure,
+        )
+        assert not waiting.has_begun and "waiting for a lock" in waiting.error_message
+        assert "a secret" not in refused.to_json()
+        assert await reader.get_coordination_status("late") is None
+        assert [(await reader.history(limit=it)).is_cut for it in (5, 6)] == [True, False]
+        slowest = {
+            (it.store, it.phase): it.max.total_seconds() for it in (await reader.latency()).stores
+        }
+        assert slowest["gate", "prepare"] >= 0.04
+        assert slowest[None, "lock wait"] >= refused.duration.total_seconds() > 0.5
+        assert {it.store for it in (await reader.latency(store="gate")).stores} <= {"gate", None}
+    await asyncio.to_thread(check_requests, where())
+
+    # The prepare never ends by itself, and the lock timeout has left its id free.
+    assert await observer.abort_coordination("holder", "cancelled by the user")
+    assert (await observer.describe("holder")).decision == "ABORT"
+    assert "cancelled by the user" in (await holder).error_message
+    assert (await waiter).success and not await observer.abort_coordination("waiter", "too late")
+    assert (await send(put_as(7, "late", "held", "stock"))).success
+    assert (await observer.describe("late")).has_begun
+
+
+@EVERY_JOURNAL
+async def test_any_process_repairs_and_every_action_is_listed(journal):
+    (where, start), mail, calls = journal, Participant("mail"), []
+
+    @mail.operation("put")
+    async def put(request):
+        calls.append(request.transaction_id)
+        if calls.count("again") != 2 or request.transaction_id != "again":
+            raise Permanent("the provider is down")
+
+    worker = await start(None, mail=mail, stock=MemoryStore())
+    other, kind = await start(None), CoordinationType.EVENTUAL_CONSISTENCY
+    inspector = Inspector(where())
+    for id in ("again", "manual"):
+        operations = [{"store": "mail", "type": "put"}]
+        await worker.coordinate_transaction(CoordinationRequest(id, kind, ["mail"], operations))
+
+    async def are_parked():
+        return len(await inspector.dead_letters()) == 2
+
+    await until(are_parked)
+    assert await inspector.dead_letters() == await other.dead_letters()
+    assert await other.redrive_all(coordination_id="again", reason="it is back") == 1
+    await other.resolve("manual", "commit", "sent by hand")
+    assert all([(await other.wait_for(id)).success for id in ("again", "manual")])
+    assert Counter(calls) == {"again": 2, "manual": 1}
+
+    async with worker.lock("stock/lamp"):
+        # Without the block's context, which would lend it the lock.
+        request = put_as(1, "waiter", "lamp", "stock")
+        waiter = Context().run(asyncio.create_task, worker.coordinate_transaction(request))
+        await until(lambda: other.describe("waiter"))
+        done = await asyncio.to_thread(run, "abort", "waiter", "--reason=no", "--journal", where())
+        assert done.returncode == 0, done.stderr
+        assert (await waiter).code == "transaction.aborted.requested"
+
+    def operators():
+        with console(where()) as ask:
+            return Outline(ask("/operators")).text
+
+    await worker.close()
+    listed = await asyncio.to_thread(operators)
+    assert re.findall("no(?=waiter)|sent by hand|it is back", listed) == [
+        *("no", "sent by hand", "it is back")
+    ]
+
+
+async def test_an_inspector_reads_streams_and_projections(journal):
+    (where, start), seen = journal, []
+
+    class Balances:
+        def apply_event(self, event):
+            seen.append(event)
+
+    service = await start(None, balances=Balances())
+    async with service.transaction(coordination_type=CoordinationType.EVENT_SOURCING) as tx:
+        for amount in (5, 6, 7):
+            tx.add("balances", "deposited", stream="ada", data={"amount": amount})
+    inspector = Inspector(where())
+    assert await inspector.read_stream("ada") == await service.read_stream("ada") == seen
+    assert [it.version for it in await inspector.read_stream("ada", 2, 1)] == [2]
+
+    async def has_caught_up():
+        return [(it.store_name, it.position) for it in await inspector.projections()] == [
+            ("balances", seen[-1].global_position)
+        ]
+
+    await until(has_caught_up)
 
 
 async def test_a_gauge_says_when_counting_has_stopped(make_service, monkeypatch):

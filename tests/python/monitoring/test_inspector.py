@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -123,6 +124,7 @@ async def incident(config: Path, **overrides: Any) -> AsyncIterator[Coordination
                 asyncio.create_task(service.coordinate_transaction(put("blocked", "facts")))
             )
             await until(service.locks_graph)
+            await until(lambda: service.describe("blocked"))
             for id in ("report-1", "report-2"):
                 await service.start_workflow(report, id=id)
 
@@ -180,12 +182,16 @@ async def test_the_notebook_runs_in_a_real_kernel(config: Path) -> None:
         if service.config.database.connection_string:
             done = run_forked("migrate", f"--config={config}", "--original-views=original")
             assert done.returncode == 0, done.stderr
+        invalid = replace(put("invalid", "nowhere"), metadata={"user": "grace"})
+        await service.coordinate_transaction(invalid)
         shown = await run_notebook(config)
+    assert "invalid" in shown["display"] and "('grace', 1)" in shown["count_users"]
     for name in ("overview", "get_coordination_status", "describe", "stuck", "locks"):
         assert "stalled" in shown[name], name
     assert "blocked" in shown["locks_graph"]
     assert "report-2" in shown["runs"]
     assert "reports" in shown["queues"]
+    assert "failure_kind" in shown["as_frame"] and "prepare" in shown["latency"]
     assert ("cluster" in shown) == (service.consensus is not None)
 
 

@@ -347,6 +347,6 @@ def test_a_route_that_cannot_be_is_refused_before_anything_runs(case: str, tmp_p
             result = await service.coordinate_transaction(request)
             assert result.outcome is Outcome.REFUSED
             assert words in str(result.error_message), result.error_message
-            assert await service.describe("c") is None
+            assert not (await service.describe("c")).has_begun
 
     asyncio.run(scenario())

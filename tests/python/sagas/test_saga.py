@@ -744,7 +744,7 @@ def test_a_bad_request_is_refused_before_anything_runs(
             refused = await service.coordinate_transaction(request)
             assert refused.outcome is Outcome.REFUSED
             assert words in str(refused.error_message)
-            assert await service.describe("s1") is None
+            assert not (await service.describe("s1")).has_begun
 
     asyncio.run(scenario())
     assert shop.calls == []

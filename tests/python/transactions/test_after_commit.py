@@ -145,7 +145,8 @@ async def test_what_could_fail_later_is_refused_first(shop, stack):
     ]:
         result = await service.coordinate_transaction(request)
         assert result.outcome is Outcome.REFUSED and word in result.error_message
-    assert await shop.rows.get("ada") is None and await service.history() == []
+    assert await shop.rows.get("ada") is None
+    assert not any(it.has_begun for it in await service.history())
 
 
 async def test_they_follow_the_order_of_the_commits_and_delay_nobody(shop, stack):

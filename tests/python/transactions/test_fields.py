@@ -175,7 +175,7 @@ async def test_a_field_that_its_type_would_drop_is_rejected_every_time(
         result = await service.coordinate_transaction(request)
         assert (result.code, store.calls) == ("request.invalid", [])
         assert all(it in result.error_message for it in ["'mine'", *words]), result.error_message
-    assert await service.describe(request.coordination_id) is None
+    assert not (await service.describe(request.coordination_id)).has_begun
 
 
 class Logged(MemoryStore):

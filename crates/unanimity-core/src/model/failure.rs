@@ -105,11 +105,13 @@ impl Failure {
                 K::Outage
             }
             "queue" | "request.overloaded" => K::Overloaded,
-            "recovery" | "closed" | "elsewhere" | "last_resource" => K::Interrupted,
-            "lock_lost" | "request.lock_lost" => K::Interrupted,
+            "recovery" | "closed" | "elsewhere" | "last_resource" | "lock_lost"
+            | "request.lock_lost" => K::Interrupted,
             "requested" | "transaction.resolved" => K::Requested,
-            "committed_before" | "request.conflict" => K::Duplicate,
-            "request.erased" | "request.store_recreated" => K::Duplicate,
+            "committed_before"
+            | "request.conflict"
+            | "request.erased"
+            | "request.store_recreated" => K::Duplicate,
             "transaction.heuristic" => K::Heuristic,
             code if code.starts_with("request.") => K::Invalid,
             _ => K::Unrecorded,

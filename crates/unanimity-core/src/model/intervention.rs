@@ -85,6 +85,8 @@ pub enum Contradiction {
     Held,
     /// It has not responded, and an operator has responded for it.
     AnsweredByOperator,
+    /// An operator has repaired its data, so any change that it still has must be discarded.
+    Repaired,
 }
 
 impl Contradiction {

@@ -84,7 +84,7 @@ pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
 
 /// The field of an operation that has a message built from its other fields. It may contain times
 /// and trace ids, so it is ignored when a repeated request is compared. If it has `parameters`, a
-/// digest without the defaults that SQLAlchemy computes, that is compared instead of the field.
+/// digest without the defaults that `SQLAlchemy` computes, that is compared instead of the field.
 pub(crate) const RENDERED_KEY: &str = "unanimity.rendered";
 
 /// The field that marks an event whose `expected_version` was derived from those of later events.

@@ -295,6 +295,12 @@ pub struct StoreSummary {
     /// Why the store has not followed the decision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contradiction: Option<Contradiction>,
+    /// The reason of the operator who has resolved that contradiction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolution: Option<String>,
+    /// For the first store: how long the coordination waited for its locks, in microseconds.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub lock_wait_us: u64,
 }
 
 impl StoreSummary {
@@ -310,6 +316,8 @@ impl StoreSummary {
             acknowledged_at: None,
             attempts: 0,
             contradiction: Some(cause),
+            resolution: None,
+            lock_wait_us: 0,
         }
     }
 }

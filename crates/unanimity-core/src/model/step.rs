@@ -227,6 +227,9 @@ pub struct StepSummary {
     /// The cause of the last error, until an attempt succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Box<Failure>>,
+    /// For the first step: how long the coordination waited for its locks, in microseconds.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub lock_wait_us: u64,
 }
 
 impl StepSummary {

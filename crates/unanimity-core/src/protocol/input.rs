@@ -116,6 +116,13 @@ pub enum Input {
         /// The operator's reason.
         reason: String,
     },
+    /// Like [`Self::Resolved`], for a two-phase commit whose stores an operator has repaired.
+    Marked {
+        /// The outcome that the repair has established.
+        decision: Decision,
+        /// The operator's reason.
+        reason: String,
+    },
     /// An input for a workflow run.
     Run(RunInput),
     /// The time returned by [`super::Machine::deadline`] has passed.
@@ -147,6 +154,7 @@ impl Input {
             Self::Overruled(_) => "Overruled",
             Self::AbortRequested { .. } => "AbortRequested",
             Self::Resolved { .. } => "Resolved",
+            Self::Marked { .. } => "Marked",
             Self::Run(_) => "Run",
             Self::TimeReached => "TimeReached",
             Self::Resumed => "Resumed",

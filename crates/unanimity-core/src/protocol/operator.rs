@@ -14,7 +14,7 @@ use super::two_phase::contradicted_outcome;
 use crate::model::ids::StoreName;
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::notes::REVERSIBLE_PIVOT_KEY;
-use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
 use crate::model::step::{StepState, StepSummary, Work};
@@ -156,6 +156,27 @@ pub fn decide(
     if records.is_empty() { Err(Rejection::NotWaiting) } else { Ok(Action::Record(records)) }
 }
 
+/// Like [`Command::Resolve`], after an operator has repaired the stores that contradict a decision.
+pub fn mark(
+    stored: &StoredCoordination,
+    decision: Decision,
+    reason: &str,
+) -> Result<Action, Rejection> {
+    let mut repaired = stored.clone();
+    if stored.request.kind == CoordinationType::TwoPhaseCommit
+        && stored.state == TransactionState::Failed
+    {
+        // An earlier release has not recorded which store it is.
+        let is_it = |name: &&StoreName| {
+            stored.stores.is_empty() || stored.stores.iter().any(|it| it.store == **name)
+        };
+        let stores = stored.request.stores.iter().filter(is_it);
+        repaired.stores =
+            stores.map(|it| StoreSummary::contradicting(it, Contradiction::Repaired)).collect();
+    }
+    decide(&repaired, Command::Resolve(decision), reason)
+}
+
 /// Whether the owner may have proposed a commit that the journal lacks. If it had a consensus
 /// service, only a process that asks that service may then decide.
 pub fn may_have_proposed(stored: &StoredCoordination) -> bool {
@@ -238,7 +259,10 @@ fn for_commit(
     } else {
         return Err(Rejection::Contradicts);
     };
-    Ok(Record::End { outcome, stores: Vec::new(), steps: stored.steps.clone() })
+    let resolved =
+        |it: &StoreSummary| StoreSummary { resolution: Some(stated.to_owned()), ..it.clone() };
+    let stores = stored.stores.iter().map(resolved).collect();
+    Ok(Record::End { outcome, stores, steps: stored.steps.clone() })
 }
 
 /// Whether a store still has a change that it has rejected.

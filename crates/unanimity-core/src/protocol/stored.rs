@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::lifecycle::{REQUESTED, RESOLVED};
 use super::workflow::Outline;
 use crate::model::failure::{Failure, FailureKind};
-use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::intervention::{Contradiction, Intervention};
 use crate::model::older;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
@@ -132,8 +132,34 @@ impl StoredCoordination {
             of_code(it.code.as_deref().or(is_commit.then_some(RESOLVED))?, it.message.as_deref()?)
         });
         found.extend(of_decision);
+        found.extend(self.contrary_resolution());
         found.extend(of_end.filter(|end| of_decision.is_none_or(|it| it.action != end.action)));
         found
+    }
+
+    /// The action that has ended the coordination against its decision.
+    fn contrary_resolution(&self) -> Option<ManualAction<'_>> {
+        let outcome = self.outcome.as_ref().filter(|it| it.code.as_deref() == Some(RESOLVED));
+        let message = outcome.filter(|it| it.kind == OutcomeKind::Heuristic)?.message.as_deref()?;
+        let recorded = self.stores.iter().find_map(|it| it.resolution.as_deref());
+        let reason = recorded.or_else(|| older::texts::contrary_reason(message))?;
+        let target = Some(if self.decision? == Decision::Commit { "abort" } else { "commit" });
+        Some(ManualAction { action: Intervention::Resolved, target, reason })
+    }
+
+    /// The stores whose summaries have one of these contradictions.
+    pub fn stores_with<'a>(
+        &'a self,
+        causes: &'a [Contradiction],
+    ) -> impl Iterator<Item = &'a StoreName> {
+        let has_it = |it: &&StoreSummary| it.contradiction.is_some_and(|it| causes.contains(&it));
+        self.stores.iter().filter(has_it).map(|it| &it.store)
+    }
+
+    /// How long a finished coordination waited for its locks, in microseconds.
+    pub fn lock_wait_us(&self) -> u64 {
+        let of_step = self.steps.first().map(|it| it.lock_wait_us);
+        self.stores.first().map(|it| it.lock_wait_us).max(of_step).unwrap_or_default()
     }
 
     /// Whether this is a suspended run, which has no owner process.

@@ -30,6 +30,7 @@
 pub mod changes;
 mod meter;
 pub mod moving;
+pub mod notices;
 mod options;
 #[doc(hidden)]
 pub mod progress;
@@ -51,6 +52,7 @@ pub mod sleep;
 pub mod streams;
 #[doc(hidden)]
 pub mod texts;
+pub mod unstarted;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -67,12 +69,14 @@ use crate::base::reply::{LOST, Lost, Reply};
 use crate::db::DbError;
 use crate::db::decision_table::DecisionTable;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
+use crate::model::notes::LABELS_KEY;
 use crate::model::outcome::{Decision, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::model::workflow::run::Message;
 #[doc(hidden)]
 pub use crate::protocol::fold;
@@ -82,6 +86,7 @@ pub use crate::protocol::stored::StoredCoordination;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 use self::changes::NewChanges;
+use self::notices::Notices;
 use self::runs::Runs;
 use self::streams::Streams;
 
@@ -299,13 +304,59 @@ pub struct HistoryFilter {
     pub only_small: bool,
     /// Only coordinations that contain one of these strings. May return a few false positives.
     pub texts: Option<Texts>,
+    /// Only coordinations with all of these keys in their metadata or labels. A value is compared
+    /// as a string, so "7" also matches the number.
+    pub metadata: Vec<(String, String)>,
+    /// Only coordinations that have failed because of this store.
+    pub failing_store: Option<String>,
+    /// Only coordinations with this kind of failure.
+    pub failure_kind: Option<String>,
 }
 
 impl HistoryFilter {
     /// Whether neither the caller nor the search needs arguments and results.
     #[doc(hidden)]
     pub fn omits_values(&self) -> bool {
-        self.outline && self.texts.is_none()
+        self.outline && self.texts.is_none() && self.metadata.is_empty()
+    }
+
+    /// Whether a query may return rows that do not match, and so more of them than the limit.
+    #[doc(hidden)]
+    pub fn checks_rows(&self) -> bool {
+        self.texts.is_some()
+            || !self.metadata.is_empty()
+            || self.failing_store.is_some()
+            || self.failure_kind.is_some()
+    }
+
+    /// The texts of which the JSON of matching metadata contains at least one.
+    #[doc(hidden)]
+    pub fn metadata_needles(&self) -> Option<[String; 2]> {
+        let is_verbatim = |it: char| it.is_ascii() && !it.is_control() && !"\"\\".contains(it);
+        let (_, value) = self.metadata.iter().find(|(_, value)| value.chars().all(is_verbatim))?;
+        Some([format!("\"{value}\""), format!(":{value}")])
+    }
+
+    /// Checks what a query cannot, except for the texts.
+    #[doc(hidden)]
+    pub fn matches_contents(&self, stored: &StoredCoordination) -> bool {
+        let metadata = &stored.request.metadata;
+        let has = |(key, wanted): &(String, String)| {
+            let label = metadata.get(LABELS_KEY).and_then(|labels| labels.get(key));
+            metadata.get(key).into_iter().chain(label).any(|value| match value {
+                Value::Text(text) => text == wanted,
+                Value::Int(_) | Value::Bool(_) => value.to_json() == *wanted,
+                _ => false,
+            })
+        };
+        let has_failure = || {
+            let Some(failure) = stored.failure() else { return false };
+            let store = failure.store.as_ref().map(StoreName::as_str);
+            self.failing_store.as_deref().is_none_or(|wanted| store == Some(wanted))
+                && self.failure_kind.as_deref().is_none_or(|it| it == failure.kind.as_str())
+        };
+        self.metadata.iter().all(has)
+            && (self.failing_store.is_none() && self.failure_kind.is_none() || has_failure())
     }
 
     /// Whether sleeping runs are excluded.
@@ -330,6 +381,7 @@ impl HistoryFilter {
                 .store
                 .as_ref()
                 .is_none_or(|store| request.stores.iter().any(|name| name.as_str() == store))
+            && self.matches_contents(stored)
             && self.texts.as_ref().is_none_or(|texts| texts.match_stored(stored))
     }
 
@@ -708,6 +760,11 @@ pub trait Journal: Send + Sync {
 
     /// The event streams, if this journal supports them.
     fn streams(&self) -> Option<&dyn Streams> {
+        None
+    }
+
+    /// The notices, if this journal supports them.
+    fn notices(&self) -> Option<&dyn Notices> {
         None
     }
 

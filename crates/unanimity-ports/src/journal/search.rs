@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
+use super::notices::{Forwarded, OperatorAction, Topic};
 use super::removal::{parts_of, whole_of, with_parts};
 use super::runs::{RunFilter, RunQuery};
 use super::streams::Streams;
-use super::{HistoryFilter, Journal, JournalError, StoredCoordination, Texts};
+use super::unstarted::Unstarted;
+use super::{HistoryFilter, Journal, JournalError, NoteChange, StoredCoordination, Texts};
 use crate::base::reply::answer_of;
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::{Decision, TransactionState};
@@ -143,6 +145,50 @@ impl Search {
             }
         }
         Ok(found)
+    }
+
+    /// Deletes the notices that may be about the person, or that have one of the `names`, and
+    /// returns their number. Nothing depends on a notice, so none is left for a review.
+    pub async fn erase_notices(
+        &self,
+        journal: &dyn Journal,
+        names: &HashSet<String>,
+    ) -> Result<u64, JournalError> {
+        let Some(port) = journal.notices() else { return Ok(0) };
+        let is_about = |text: &str| {
+            let run = text.split_once("//").map_or(text, |(run, _)| run);
+            names.contains(text)
+                || names.contains(run)
+                || self.subject.in_text(text) != Mention::None
+        };
+        let mut delete = Vec::new();
+        for topic in [Topic::Refused, Topic::Waiting] {
+            for (key, notice) in topic.between(None, None).read::<Unstarted>(port).await? {
+                let traced = self.trace(notice.stored(), RunLog::default());
+                let mut texts = texts_in(&traced.request.metadata);
+                texts.extend(traced.request.operations.iter().flat_map(|it| texts_in(&it.body)));
+                let is_named = names.contains(traced.request.id.as_str())
+                    || texts.iter().any(|it| names.contains(it));
+                delete.extend(
+                    (traced.mention != Mention::None || traced.has_id || is_named).then_some(key),
+                );
+            }
+        }
+        for (key, it) in Topic::Action.between(None, None).read::<OperatorAction>(port).await? {
+            delete.extend(
+                it.id.iter().chain([&it.did, &it.why]).any(|it| is_about(it)).then_some(key),
+            );
+        }
+        for (key, it) in Topic::Command.between(None, None).read::<Forwarded>(port).await? {
+            let is_named = is_about(it.id.as_str()) || it.reason.as_deref().is_some_and(is_about);
+            delete.extend(is_named.then_some(key));
+        }
+        let count = delete.len() as u64;
+        if count > 0 {
+            answer_of(|reply| port.post_notices(NoteChange { put: Vec::new(), delete }, reply))
+                .await?;
+        }
+        Ok(count)
     }
 
     /// Finds the runs that have continued as new and have no label that says whose they are, and

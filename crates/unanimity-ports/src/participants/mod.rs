@@ -504,6 +504,7 @@ pub trait Participant: Send + Sync {
 
     /// Cancels a running operation, if possible, because its coordination is being aborted.
     /// [`Participant::execute`] still responds, and the operation is only compensated after that.
+    /// An empty `operation` stands for the coordination's prepare, which also still responds.
     fn cancel(&self, _id: &CoordinationId, _operation: &str) {}
 
     /// Applies an event, and enforces its timeout. Only called for event sourcing.

@@ -436,6 +436,20 @@ impl Coordinator {
             .ask(py, future, result_of, |engine, reply| engine.resolve(id, decision, reason, reply))
     }
 
+    /// Like `resolve`, after a manual repair.
+    fn mark(
+        &self,
+        py: Python<'_>,
+        id: &str,
+        outcome: &str,
+        reason: String,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (id, decision) = (checked_id(py, id)?, decision(py, outcome)?);
+        self.engine
+            .ask(py, future, result_of, |engine, reply| engine.mark(id, decision, reason, reply))
+    }
+
     /// The current metrics. May be called from any thread.
     fn numbers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let samples = py.detach(|| self.numbers.samples(self.engine.started.get()));
@@ -596,9 +610,50 @@ impl Coordinator {
         filter: &Bound<'_, PyDict>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let filter = records::filter(filter)?;
+        let (filter, listing) = (records::filter(filter)?, records::listing(filter)?);
         let make = |py: Python<'_>, found| Rows::of(py, found, records::stored);
-        self.engine.ask(py, future, make, |engine, reply| engine.history(filter, reply))
+        self.engine.ask(py, future, make, |engine, reply| match listing {
+            Some(listing) => engine.requests(filter, listing, reply),
+            None => engine.history(filter, reply),
+        })
+    }
+
+    /// Durably records an operator's action.
+    fn record_action(
+        &self,
+        py: Python<'_>,
+        action: (Option<String>, String, String, String),
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let action = records::action_of(action);
+        self.engine.ask(py, future, none, |engine, reply| engine.record_action(action, reply))
+    }
+
+    /// Reads the latest actions of operators.
+    fn actions(&self, py: Python<'_>, limit: u32, future: Py<PyAny>) -> PyResult<()> {
+        self.engine.ask(py, future, records::actions, |engine, reply| engine.actions(limit, reply))
+    }
+
+    /// Records the result of a request that was not submitted. `request` has its id, its type and
+    /// its stores, and `result` whether it was aborted, the code, the message and the milliseconds.
+    fn note_refusal(
+        &self,
+        request: (String, String, Vec<String>),
+        metadata: &Bound<'_, PyAny>,
+        result: (bool, String, String, u64),
+    ) -> PyResult<()> {
+        use unanimity::model::outcome::{OutcomeKind, TransactionState};
+        let ((id, kind, stores), (is_aborted, code, message, duration_ms)) = (request, result);
+        let mut outcome = Outcome::refused(&code, message, 0);
+        if is_aborted {
+            (outcome.kind, outcome.state) = (OutcomeKind::Aborted, TransactionState::Aborted);
+        }
+        let stores: Vec<_> = stores.into_iter().map(Into::into).collect();
+        let result = unanimity::engine::refused_result(&id, &stores, outcome);
+        let kept = value_or(metadata, "metadata", PyValueError::new_err).unwrap_or_default();
+        let result = CoordinationResult { duration_ms, ..result };
+        self.engine.get(metadata.py())?.note_refusal(&result, &kind, kept);
+        Ok(())
     }
 
     /// Removes finished coordinations with their parts. Completes the future with their number,

@@ -193,6 +193,18 @@ impl Search {
         })
     }
 
+    /// Deletes the notices about the person or these names. Completes the future with their number.
+    fn erase_notices(
+        &self,
+        names: HashSet<String>,
+        service: &Bound<'_, Coordinator>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        service.get().engine.ask(service.py(), future, plain, |engine, reply| {
+            engine.erase_notices(Arc::clone(&self.0), names, reply);
+        })
+    }
+
     fn find_continued(&self, service: &Bound<'_, Coordinator>, future: Py<PyAny>) -> PyResult<()> {
         service.get().engine.ask(service.py(), future, traces, |engine, reply| {
             let search = Arc::clone(&self.0);

@@ -14,7 +14,7 @@ use unanimity::base::reply::Reply;
 use unanimity::engine::ProjectionStatus;
 use unanimity::engine::locks::held_locks::held_locks;
 use unanimity::engine::operator::dead_letters::dead_letters;
-use unanimity::engine::operator::offline;
+use unanimity::engine::operator::{board, offline};
 use unanimity::engine::rewind::report;
 use unanimity::engine::with_hops;
 use unanimity::journal::runs::RunQuery;
@@ -150,10 +150,30 @@ impl JournalReader {
     }
 
     fn history(&self, py: Python<'_>, filter: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
-        let filter = records::filter(filter)?;
-        let found: Vec<StoredCoordination> =
-            wait_for(py, |reply| self.journal.history(filter, reply))?;
+        let (filter, listing) = (records::filter(filter)?, records::listing(filter)?);
+        let found: Vec<StoredCoordination> = match listing {
+            Some(listing) => errors::detached(py, || {
+                offline::block_on(journal::unstarted::history(&*self.journal, filter, listing))
+            })?,
+            None => wait_for(py, |reply| self.journal.history(filter, reply))?,
+        };
         list_of(py, &found, records::stored)
+    }
+
+    /// Durably records an operator's action.
+    fn record_action(
+        &self,
+        py: Python<'_>,
+        action: (Option<String>, String, String, String),
+    ) -> PyResult<()> {
+        let (journal, action) = (self.for_change(py)?, records::action_of(action));
+        errors::detached(py, || offline::block_on(board::record_action(&**journal, action)))
+    }
+
+    /// Reads the latest actions of operators.
+    fn actions(&self, py: Python<'_>, limit: u32) -> PyResult<Py<PyAny>> {
+        let read = || offline::block_on(board::actions(&*self.journal, limit));
+        records::actions(py, errors::detached(py, read)?)
     }
 
     fn describe(&self, py: Python<'_>, id: &str) -> PyResult<Option<Py<PyAny>>> {
@@ -240,12 +260,22 @@ impl JournalReader {
         records::stored(py, &stored)
     }
 
-    /// Aborts a coordination that no live process drives. Raises if that is not possible.
+    /// Like `resolve`, after a manual repair.
+    fn mark(&self, py: Python<'_>, id: &str, outcome: &str, reason: &str) -> PyResult<Py<PyAny>> {
+        let (id, decision) =
+            (coordinator::checked_id(py, id)?, coordinator::decision(py, outcome)?);
+        let journal = self.for_change(py)?;
+        records::stored(
+            py,
+            &errors::detached(py, || offline::mark(journal, &id, decision, reason))?,
+        )
+    }
+
+    /// Aborts a coordination. Raises if that is not possible.
     fn abort(&self, py: Python<'_>, id: &str, reason: &str) -> PyResult<bool> {
         let id = coordinator::checked_id(py, id)?;
         let journal = self.for_change(py)?;
-        errors::detached(py, || offline::execute(journal, &id, Command::Abort, reason))?;
-        Ok(true)
+        errors::detached(py, || offline::abort(journal, &id, reason))
     }
 
     /// Describes what `resolve` would record.

@@ -8,9 +8,11 @@ use pyo3::types::{PyDict, PyList};
 use unanimity::engine::RecoveryReport;
 use unanimity::engine::operator::dead_letters::DeadLetter;
 use unanimity::engine::operator::open_outcome;
+use unanimity::journal::notices::OperatorAction;
+use unanimity::journal::unstarted::Listing;
 use unanimity::journal::{HistoryFilter, JournalStatus, StoredCoordination, Texts};
 use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
-use unanimity::model::intervention::Intervention;
+use unanimity::model::intervention::{Contradiction, Intervention};
 use unanimity::model::outcome::{
     CoordinationResult, Decision, Outcome, OutcomeKind, StoreSummary, TransactionState,
 };
@@ -146,6 +148,14 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     let is_partial = stored.stores.iter().any(|it| it.contradiction.is_some() && it.note.is_none());
     let stores = if is_partial { &[] } else { stored.stores.as_slice() };
     dict.set_item("stores", list_of(py, stores, summary)?)?;
+    let causes = [Contradiction::Final, Contradiction::NeverPrepared, Contradiction::Held];
+    let rejecting: Vec<&str> = stored.stores_with(&causes).map(StoreName::as_str).collect();
+    if !rejecting.is_empty() {
+        dict.set_item("rejecting_stores", rejecting)?;
+    }
+    if stored.lock_wait_us() > 0 {
+        dict.set_item("lock_wait_us", stored.lock_wait_us())?;
+    }
     let actions = stored.manual_actions();
     if !actions.is_empty() {
         dict.set_item("manual_actions", list_of(py, &actions, manual_action)?)?;
@@ -269,6 +279,8 @@ pub(crate) fn filter(filter: &Bound<'_, PyDict>) -> PyResult<HistoryFilter> {
     let since: Option<i64> = item("since")?.map(|since| since.extract()).transpose()?;
     let until: Option<i64> = item("until")?.map(|until| until.extract()).transpose()?;
     let texts: Option<Vec<String>> = item("texts")?.map(|texts| texts.extract()).transpose()?;
+    let metadata: Option<HashMap<String, String>> =
+        item("metadata")?.map(|it| it.extract()).transpose()?;
     Ok(HistoryFilter {
         states: states.iter().filter_map(|name| TransactionState::parse(name)).collect(),
         kind: kind.and_then(|name| CoordinationType::parse(&name)),
@@ -283,5 +295,44 @@ pub(crate) fn filter(filter: &Bound<'_, PyDict>) -> PyResult<HistoryFilter> {
         outline: item("outline")?.map_or(Ok(false), |outline| outline.extract())?,
         only_small: item("only_small")?.map_or(Ok(false), |only| only.extract())?,
         texts: texts.and_then(|texts| Texts::new(&texts)),
+        metadata: metadata.unwrap_or_default().into_iter().collect(),
+        failing_store: item("failing_store")?.map(|store| store.extract()).transpose()?,
+        failure_kind: item("failure_kind")?.map(|kind| kind.extract()).transpose()?,
     })
+}
+
+/// Which requests that have not begun a filter selects, if any.
+pub(crate) fn listing(filter: &Bound<'_, PyDict>) -> PyResult<Option<Listing>> {
+    let text = |key: &str| -> PyResult<Option<String>> {
+        filter.get_item(key)?.map_or(Ok(None), |found| found.extract())
+    };
+    if let Some(id) = text("unstarted_id")? {
+        // No request has an invalid id, or this placeholder.
+        let id = CoordinationId::new(&id).or_else(|_| CoordinationId::new("(invalid id)"));
+        return Ok(id.ok().map(Listing::WithId));
+    }
+    Ok(text("unstarted")?.map(|it| if it == "only" { Listing::Unstarted } else { Listing::All }))
+}
+
+/// An action with the current time, from its coordination, its description, its reason and its
+/// operator.
+pub(crate) fn action_of(
+    (id, did, why, who): (Option<String>, String, String, String),
+) -> OperatorAction {
+    OperatorAction { at: unanimity::base::clock::now(), id, did, why, who }
+}
+
+/// The rows of the latest actions.
+pub(crate) fn actions(py: Python<'_>, found: Vec<OperatorAction>) -> PyResult<Py<PyAny>> {
+    let rows = PyList::empty(py);
+    for OperatorAction { at, id, did, why, who } in found {
+        let dict = PyDict::new(py);
+        dict.set_item("at", at.0)?;
+        for (name, text) in [("id", id), ("did", Some(did)), ("why", Some(why)), ("who", Some(who))]
+        {
+            dict.set_item(name, text)?;
+        }
+        rows.append(dict)?;
+    }
+    Ok(rows.into_any().unbind())
 }

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import warnings
+from dataclasses import replace
 from inspect import CORO_CREATED, getcoroutinestate
+from time import monotonic
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -215,12 +217,20 @@ class Transaction:
             self._locks = self._locks or KeyLocks(self._service, self.coordination_id)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         key = checked_key(key, "key")
+        began = monotonic()
         try:
             await self._locks.take(name, key, mode, timeout_seconds)
         except LockError as error:
             if isinstance(error, LockTimeout):
-                self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)
+                self._service._refusals.note_lock(
+                    self.coordination_id, error, timeout_seconds, is_request=True
+                )
                 await name_blockers(self._service, error)
+                if timeout_seconds != 0:
+                    waited_ms = int((monotonic() - began) * 1000)
+                    result = True, "transaction.aborted.lock_timeout", str(error), waited_ms
+                    request = replace(self._request, participating_stores=[name])
+                    self._service._note_unsubmitted(request, result)
             await self._check_enlisted()
             raise
         if self._unseen is not None:
@@ -294,7 +304,7 @@ class Transaction:
         # A repeated request changes nothing, and gets its earlier result.
         if abort is not None and (self._is_new or await self._is_unrecorded()):
             await self._check_enlisted()
-            self.result = abort
+            self.result = self._service._note_refusal(self._request, abort)
             abort.raise_for_state()
 
     async def _is_unrecorded(self) -> bool:

@@ -131,7 +131,7 @@ class Attempts:
             self._number += 1
             return
         result.raise_for_state()
-        record = await self._service.describe(result.coordination_id)
+        record = await self._service._describe(result.coordination_id)
         self.answer = None if record is None else record.metadata.get(ANSWER_KEY)
         self.is_committed = True
 

@@ -366,7 +366,7 @@ class Eraser:
         reported = len(receipt.left)
         self._resolved = written - leftovers.locations
         await self._clean_traces(receipt)
-        rewrites = await self._plan_rewrite()
+        rewrites = await self._plan_rewrite(await journal.remove_notices(receipt))
         # Once the runs are removed, only the note leads to the outbox rows that are meant for them.
         runs = leftovers.of_kind("recipient") | {it.id for it in journal.traces if it.is_run}
         leftovers.keep_only("recipient", runs)
@@ -405,10 +405,10 @@ class Eraser:
             await leftovers.write_note(with_ids=needs_ids)
         await self._purge(obsolete, rewrites, receipt)
 
-    async def _plan_rewrite(self) -> bool:
+    async def _plan_rewrite(self, had_notices: bool) -> bool:
         """Whether to rewrite the journal's file. If it is needed but too costly, it is listed."""
         person, file = self._person, self._file
-        is_needed = self._journal.has_work or bool(self._leftovers.of_kind("space"))
+        is_needed = had_notices or self._journal.has_work or bool(self._leftovers.of_kind("space"))
         self._leftovers.keep_only("space", ())
         if file is None or person.is_checked("space"):
             return False

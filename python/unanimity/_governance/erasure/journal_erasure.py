@@ -258,6 +258,17 @@ class JournalErasure:
         """Whether `remove` would remove anything."""
         return bool(self._streams.events or self._streams.snapshots or self.traces)
 
+    async def remove_notices(self, receipt: Erasure) -> bool:
+        """Remove refused requests and operators' actions. Returns whether there were any."""
+        known = self._leftovers.journal_ids
+        names = known | {store.key_of(id) for store in self._stores for id in known}
+        names = {it for it in names if not is_short_number(it)} | {it.id for it in self.traces}
+        try:
+            return await self._person.erase_notices(names | self._person.owners) > 0
+        except UnanimityError as error:
+            receipt.left.append(f"the journal's list of refused requests: {error}. Erase again")
+            return False
+
     async def remove(self, receipt: Erasure, open_at_erasure: Collection[str]) -> None:
         """Remove the finished coordinations and the data of events, and report the others."""
         finished = {it.id: it for it in self.traces if it.is_finished}

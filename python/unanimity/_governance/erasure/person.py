@@ -134,6 +134,12 @@ class Person:
         """Find the parts of streams that may be the person's, and the events of these streams."""
         return [TracedEvent(*row) for row in await self._rows(self._search.find_events, streams)]
 
+    async def erase_notices(self, names: set[str]) -> int:
+        """Remove the notices that mention the person, or one of these ids or keys."""
+        call = partial(self._search.erase_notices, names)
+        count: int = await Internals(self._service).call_engine(call)
+        return count
+
     async def _rows(self, call: Callable[..., None], *arguments: object) -> list[Any]:
         rows: Any = await Internals(self._service).call_engine(partial(call, *arguments))
         return await taken(rows, lambda row: row)

@@ -29,23 +29,26 @@ _COLUMNS = (
     "owner",
     "code",
     "error_message",
+    "failing_store",
+    "failure_kind",
 )
 
 
 def pages(reader: HistoryReader, chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the history page by page, deduplicating rows whose timestamp spans a page boundary."""
-    seen: set[str] = set()
+    # A refused request may have the id of a coordination.
+    seen: set[tuple[str, int]] = set()
     while True:
         limit = PAGE + len(seen)
         rows = reader.history({**chosen, "limit": limit})
-        fresh = [row for row in rows if row["coordination_id"] not in seen]
+        fresh = [row for row in rows if (row["coordination_id"], row["created_at"]) not in seen]
         yield from fresh
         if len(rows) < limit or not fresh:
             return
         last = rows[-1]["created_at"]
         if last != chosen["until"]:
             seen = set()
-        seen |= {row["coordination_id"] for row in rows if row["created_at"] == last}
+        seen |= {(row["coordination_id"], last) for row in rows if row["created_at"] == last}
         chosen = {**chosen, "until": last}
 
 
@@ -62,6 +65,8 @@ def _csv_row(record: CoordinationRecord) -> list[object]:
         "state": record.state.value,
         "outcome": record.outcome.value if record.outcome else None,
         "participating_stores": " ".join(record.participating_stores),
+        "failing_store": record.failure and record.failure.store,
+        "failure_kind": record.failure and record.failure.kind,
         "operations": len(record.operations),
         "created_at": record.created_at.isoformat(),
         "updated_at": record.updated_at.isoformat(),

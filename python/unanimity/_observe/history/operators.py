@@ -8,21 +8,23 @@ gives it, is also shown.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..._base.formatting import plain
+from ..._base.formatting import count_of, plain
 from ..._base.times import utc_time
+from ..._engine import CANCEL_TOPIC, DISMISSED_TOPIC, RETRY_TOPIC
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord
     from .steps import StepRecord
 
+SENT_BY_OPERATOR = ", sent by an operator: "
+"""Precedes the reason in the id of an operator's message, which is how the journal records it."""
 _NAME_CHARACTERS_MAX = 80
 _SIGNATURE = r" \((?P<who>[^()]+), (?P<at>\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ)\)"
 _SIGNED = re.compile(rf"{_SIGNATURE}$")
-# The engine records a resolution against the decision only in the outcome's message.
-_CONTRARY = re.compile(r"resolved the coordination as (\w+): (.*)\. Check the stores", re.DOTALL)
 
 
 class Intervention(NamedTuple):
@@ -48,14 +50,7 @@ def unsigned(reason: str) -> str:
 def interventions_in(record: CoordinationRecord) -> list[Intervention]:
     """List the operator actions on a coordination, in order."""
     found: dict[Intervention, None] = {}
-    actions = record._manual_actions
-    if record.code == "transaction.resolved" and (
-        it := _CONTRARY.search(record.error_message or "")
-    ):
-        actions.append(
-            {"did": "resolved", "target": it[1].lower(), "why": it[2], "is_abort": False}
-        )
-    for action in actions:
+    for action in record._manual_actions:
         why = action["why"]
         did = action["did"] if action["target"] is None else f"{action['did']}: {action['target']}"
         signature = _SIGNED.search(why)
@@ -73,11 +68,27 @@ def interventions_in(record: CoordinationRecord) -> list[Intervention]:
 
 
 def intervention_of(row: dict[str, Any]) -> Intervention:
-    """Convert an action reported by a service. Its reason may be signed."""
+    """Convert an action from the journal's list of them. Its reason may be signed."""
     why = row["why"] or ""
     signature = _SIGNED.search(why)
     who = row["who"] or (signature["who"] if signature else "")
     return Intervention(utc_time(row["at"]), who, row["did"], unsigned(why))
+
+
+def retry_action(steps: Sequence[tuple[str, str | None]], count: int) -> tuple[str | None, str]:
+    """Return the coordination and the wording for the retry of `count` of these steps."""
+    ids = {id for _, id in steps}
+    what = steps[0][0] if len(steps) == 1 else count_of(count, "step")
+    return ids.pop() if len(ids) == 1 else None, f"retried: {what}"
+
+
+def message_action(run_id: str, topic: str, value: Any, id: str) -> tuple[str, str, str]:
+    """Return the subject, the wording and the reason for an operator's message to a run."""
+    if topic == DISMISSED_TOPIC:
+        return id, "dismissed", str(value)
+    if topic in (CANCEL_TOPIC, RETRY_TOPIC):
+        return run_id, "cancelled" if topic == CANCEL_TOPIC else "retried", str(value)
+    return run_id, f"sent a message: {topic}", id.partition(SENT_BY_OPERATOR)[2]
 
 
 def is_retry_note(step: StepRecord) -> bool:

@@ -9,15 +9,18 @@ joined.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Any, overload
 
+from ..._base.arguments import checked_text
 from ..._base.formatting import count_of, duration
 from ..._base.module_names import keep_module_name
 from ..._base.times import fields_in
 from ..._base.workflow_names import activity_of
+from ..._engine import FAILURE_KINDS
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationType, Failure, Outcome, TransactionState
 from ..._views.frames import Column, Framed, to_arrow, to_pandas
@@ -28,6 +31,7 @@ from .timeline import Timeline, timeline_of
 from .views import history_view, record_view, report_view
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_COMMITTED = TransactionState.COMMITTED
 _ID = Column("coordination_id", "text", lambda row: row[0].coordination_id)
 
 _COORDINATIONS = (
@@ -43,10 +47,14 @@ _COORDINATIONS = (
     Column("duration", "length", lambda row: row[0].duration),
     Column("code", "text", lambda row: row[0].code),
     Column("error_message", "text", lambda row: row[0].error_message),
+    Column("failing_store", "text", lambda row: row[0].failure and row[0].failure.store),
+    Column("failure_kind", "text", lambda row: row[0].failure and row[0].failure.kind),
+    Column("metadata", "json", lambda row: row[0].metadata),
 )
 
 
-def _microseconds(moment: datetime) -> int:
+def microseconds(moment: datetime) -> int:
+    """Convert a time to the engine's unit."""
     return (moment - _EPOCH) // timedelta(microseconds=1)
 
 
@@ -107,7 +115,7 @@ class CoordinationRecord(Drawn):
         metadata: The data that the journal stores with the request, as in `CoordinationRequest`.
         owner: The id of the process that is running the coordination, or that ran it last.
         epoch: A number that increases each time the coordination changes owner, for example when
-            another process takes it over after a crash.
+            another process takes it over after a crash. It is 0 unless `has_begun` is true.
         decision: "COMMIT" or "ABORT", or None if no decision is recorded.
         reason_code: A stable error code that says why the coordination was aborted or resolved by
             an operator, or None if no reason is recorded.
@@ -171,7 +179,8 @@ class CoordinationRecord(Drawn):
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> CoordinationRecord:
         """Convert a dict returned by the engine."""
-        reason, outcome = row["reason"] or {}, row["outcome"] or {}
+        is_waiting = row["epoch"] == 0 and row["completed_at"] is None
+        reason, outcome = row["reason"] or {}, {} if is_waiting else row["outcome"] or {}
         record = cls(
             **{
                 **fields_in(row, cls),
@@ -192,7 +201,38 @@ class CoordinationRecord(Drawn):
             record.__dict__["_run_row"] = row["run"]
         if "manual_actions" in row:
             record.__dict__["_action_rows"] = row["manual_actions"]
+        if "rejecting_stores" in row:
+            record.__dict__["_rejecting"] = row["rejecting_stores"]
+        if "lock_wait_us" in row:
+            record.__dict__["_lock_wait_us"] = row["lock_wait_us"]
         return record
+
+    @property
+    def has_begun(self) -> bool:
+        """False for a request that was refused, or is still waiting, for example for a lock.
+
+        Such a request has changed nothing, and has not used up its id. Its record omits the values
+        of its operations.
+        """
+        return self.epoch > 0
+
+    @property
+    def _shown_state(self) -> str:
+        if self.has_begun:
+            return self.state.value
+        return "waiting" if self.completed_at is None else "refused"
+
+    @property
+    def _rejecting_stores(self) -> list[str]:
+        """The stores that have rejected the decision."""
+        return list(self.__dict__.get("_rejecting", ()))
+
+    @property
+    def _lock_wait(self) -> timedelta:
+        """How long a finished request waited for its locks."""
+        if not self.has_begun and self.failure and self.failure.kind == "lock_timeout":
+            return self.duration or timedelta()
+        return timedelta(microseconds=self.__dict__.get("_lock_wait_us", 0))
 
     def _outline(self) -> CoordinationRecord:
         """Return a record whose operations can be counted without reading the journal."""
@@ -267,7 +307,7 @@ class CoordinationRecord(Drawn):
         took = "open" if self.duration is None else duration(self.duration)
         return (
             f"CoordinationRecord({self.coordination_id!r}, {self.coordination_type.value}, "
-            f"{self.state.value}, {count_of(len(self.participating_stores), 'store')}, {took})"
+            f"{self._shown_state}, {count_of(len(self.participating_stores), 'store')}, {took})"
         )
 
 
@@ -284,9 +324,12 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
         [('lamp-1', 'committed')]
     """
 
-    def __init__(self, records: Iterable[CoordinationRecord]) -> None:
-        """Store the records in the given order."""
-        self._records = list(records)
+    def __init__(self, records: Iterable[CoordinationRecord], limit: int | None = None) -> None:
+        """Store the records in the given order, without those beyond `limit`."""
+        given = list(records)
+        self._records = given[:limit]
+        self.is_cut = len(given) > len(self._records)
+        """Whether older coordinations match too, and were omitted because of the limit."""
 
     @overload
     def __getitem__(self, index: int) -> CoordinationRecord: ...
@@ -328,10 +371,11 @@ class History(Sequence[CoordinationRecord], Printed, Framed):
         return frame_of(self._records, "coordinations")
 
     def _view(self) -> View:
-        return history_view(self._records)
+        return history_view(self._records, is_cut=self.is_cut)
 
     def __repr__(self) -> str:
-        return f"History({len(self)} coordinations)" if len(self) > 50 else str(self)
+        more = "; more match, so raise the limit" * self.is_cut
+        return f"History({len(self)} coordinations{more})" if len(self) > 50 else str(self)
 
 
 @dataclass(frozen=True, repr=False)
@@ -405,13 +449,52 @@ def history_filter(
         if coordination_type is None
         else _value_of(CoordinationType, coordination_type, "coordination_type"),
         "store": store,
-        "since": None if since is None else _microseconds(since),
-        "until": None if until is None else _microseconds(until),
+        "since": None if since is None else microseconds(since),
+        "until": None if until is None else microseconds(until),
         "open": only_open,
         "outline": outline,
         "omits_hops": omits_hops,
         "limit": limit,
     }
+
+
+def request_filter(
+    chosen: dict[str, Any],
+    metadata: Mapping[str, object] | None = None,
+    failing_store: str | None = None,
+    failure_kind: str | None = None,
+) -> dict[str, Any]:
+    """Narrow a `history_filter`, and extend it to the requests that have not begun."""
+    if not (metadata is None or isinstance(metadata, Mapping)):
+        raise InvalidRequest(f'metadata must be a dict, such as {{"user": 7}}, got {metadata!r}')
+    texts = {}
+    for key, value in (metadata or {}).items():
+        if not (isinstance(key, str) and isinstance(value, (str, int))):
+            raise InvalidRequest(
+                "metadata must have strings as keys, and strings, integers or booleans as values, "
+                f"got {key!r}: {value!r}"
+            )
+        texts[key] = value if isinstance(value, str) else json.dumps(value)
+    if failing_store is not None:
+        checked_text(failing_store, "failing_store")
+    if not (failure_kind is None or failure_kind in FAILURE_KINDS):
+        known = ", ".join(FAILURE_KINDS)
+        raise InvalidRequest(f"failure_kind must be one of {known}, got {failure_kind!r}")
+    if (failing_store or failure_kind) and not chosen["states"]:
+        # The journal has an index of states.
+        chosen = {**chosen, "states": [it.value for it in TransactionState if it != _COMMITTED]}
+    failure = {"failing_store": failing_store, "failure_kind": failure_kind}
+    return {**chosen, **failure, "metadata": texts, "unstarted": "also"}
+
+
+def unstarted_filter(id: str) -> dict[str, Any]:
+    """Select the latest request with this id that was refused or is waiting."""
+    return {**history_filter(None, None, None, None, 1), "unstarted_id": id}
+
+
+def unstarted_among(rows: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+    """Return the result of an `unstarted_filter`, which services of earlier releases ignore."""
+    return next((row for row in rows if row["epoch"] == 0), None)
 
 
 def without_hops(records: Sequence[CoordinationRecord]) -> list[CoordinationRecord]:

@@ -91,7 +91,7 @@ class Timeline(list[TimelineEntry], Drawn):
 
 def timeline_of(record: CoordinationRecord) -> Timeline:
     """Build the timeline of a coordination."""
-    began = TimelineEntry(record.created_at, None, "began")
+    began = TimelineEntry(record.created_at, None, "began" if record.has_begun else "requested")
     entries: list[TimelineEntry] = []
     verb = (record.decision or "delivery").lower()
     for store in record.stores:

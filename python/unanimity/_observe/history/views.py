@@ -20,12 +20,12 @@ _REPORT_IDS_SHOWN = 5
 _TRACEBACKS_MAX = 20
 
 
-def history_view(records: Sequence[CoordinationRecord]) -> View:
+def history_view(records: Sequence[CoordinationRecord], *, is_cut: bool = False) -> View:
     """List coordinations, newest first."""
     rows = [
         (
             record.coordination_id,
-            State(record._run["state"] if record._run else record.state.value),
+            State(record._run["state"] if record._run else record._shown_state),
             "workflow" if record._run else record.coordination_type.value,
             ", ".join(record.participating_stores),
             len(record._outline().operations),
@@ -35,11 +35,14 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
         )
         for record in records
     ]
-    return View("", records, (Table("", _HISTORY, rows, "no coordinations"),))
+    more = [Facts([("not shown", "older coordinations; raise the limit to see them")])] * is_cut
+    return View("", records, (Table("", _HISTORY, rows, "no coordinations"), *more))
 
 
 def record_view(record: CoordinationRecord) -> View:
     """Show the details of one coordination."""
+    if not record.has_begun:
+        return View("", record, [Facts(_facts_of_request(record)), *_tables(record)])
     timeline = record.timeline()
     sections: list[Section] = [Facts(_facts(record)), *_tracebacks(record)]
     if record.is_saga:
@@ -63,6 +66,19 @@ def _with_operation_ids(record: CoordinationRecord) -> list[dict[str, object]]:
     return [
         {"operation_id": f"{record.coordination_id}:{index}", **operation}
         for index, operation in enumerate(record.operations)
+    ]
+
+
+def _facts_of_request(record: CoordinationRecord) -> list[tuple[str, object]]:
+    return [
+        ("coordination", record.coordination_id),
+        ("type", record.coordination_type.value),
+        ("state", State(record._shown_state)),
+        ("stores", ", ".join(record.participating_stores)),
+        ("requested", record.created_at),
+        ("duration", record.duration),
+        ("code", record.code),
+        ("message", record.error_message),
     ]
 
 

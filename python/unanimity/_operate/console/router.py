@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -51,7 +50,6 @@ _TYPED_FIELDS = ("reason", "by", "key", "topic", "value", "new_id", "from_step")
 _PAGES_OF_OPEN_WORK = ("/", "/stuck")
 _COUNT_SECONDS = 10.0
 _CONFIRMATIONS_MAX = 100
-_CHANGED_MAX = 100
 # Another process can erase a draft at any time.
 _UNCACHED_PAGES = ("/drafts", "/draft")
 
@@ -68,20 +66,18 @@ class PageContext:
         query: Query,
         census: Census,
         jobs: jobs.Jobs,
-        changed: Sequence[str] = (),
         etag: str | None = None,
     ) -> None:
         """`census` counts runs only for the overview. Nothing else is read yet.
 
-        `changed` has the ids that this console's buttons have recently acted on. `etag` identifies
-        the version that the browser is showing, and is None unless this is an automatic refresh.
+        `etag` identifies the version that the browser is showing, and is None unless this is an
+        automatic refresh.
         """
         self.source = source.fresh(census.status)
         self.reader = source.reader
         self.query = query
         self.census, self.status = census, census.status
         self.jobs = jobs
-        self.changed = changed
         self.etag = etag
 
     @cached_property
@@ -135,7 +131,6 @@ class Console:
             "/act/stop-job": self._jobs.stop,
         }
         self._erasures = erasures.count
-        self._changed: deque[str] = deque(maxlen=_CHANGED_MAX)
         self._stuck = "", 0.0
         """The number of stuck coordinations (empty if none), and when that value expires."""
 
@@ -149,7 +144,6 @@ class Console:
             self._erasures = erasures.count
             self._pages.forget()
             self._confirmations.clear()
-            self._changed.clear()
             self._jobs.forget_finished()
         if request.method == "POST":
             answer = self._act(request)
@@ -170,9 +164,7 @@ class Console:
         etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
             census = self._census([*RUN_STATES] if request.path == "/" else [])
-            context = PageContext(
-                self._source, query, census, self._jobs, tuple(self._changed), etag
-            )
+            context = PageContext(self._source, query, census, self._jobs, etag)
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)
             done = self._confirmations.get(query.get("done", ""))
@@ -238,8 +230,6 @@ class Console:
             return self._message_page(400, "The message is not valid", words)
         except UnanimityError as error:
             return self._message_page(409, "The action failed", str(error))
-        if "id" in values:
-            self._changed.append(values["id"])
         return Response(
             303, "", headers=(("Location", here(self._with_confirmation(location, done))),)
         )

@@ -23,7 +23,15 @@ TYPE = "application/json; charset=utf-8"
 _READING = frozenset(
     (
         *("status", "dead_letters", "locks", "cluster", "stores", "waits", "nodes", "process"),
-        *("refusals", "interventions", "count_ended", "stream_version", "last_event", "stalls"),
+        *(
+            "refusals",
+            "actions",
+            "resumed",
+            "count_ended",
+            "stream_version",
+            "last_event",
+            "stalls",
+        ),
         *("census", "states", "alerts", "health", "services", "projections", "retention"),
     )
 )
@@ -38,7 +46,7 @@ MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
         *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
-        *("decide_draft", "revert_draft", "change_schedule", "discard_held"),
+        *("decide_draft", "revert_draft", "change_schedule", "mark"),
     )
 )
 METHODS = _READING | _UNMASKED | MUTATING

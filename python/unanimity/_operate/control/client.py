@@ -115,7 +115,8 @@ class ServiceClient:
     resolve_call = _remote(ServiceReader.resolve_call)
     redrive = _remote(ServiceReader.redrive)
     resolve = _remote(ServiceReader.resolve)
-    discard_held = _remote(ServiceReader.discard_held)
+    mark = _remote(ServiceReader.mark)
+    actions = _remote(ServiceReader.actions)
     preview = _remote(ServiceReader.preview)
     retention = _remote(ServiceReader.retention)
     count_ended = _remote(ServiceReader.count_ended)
@@ -232,9 +233,9 @@ class ServiceClient:
         """List the records of the journal's live services; None if the service is silent."""
         return self._call_or(None, "services")
 
-    def interventions(self) -> list[dict[str, Any]]:
-        """List recent pauses, resumes and lock releases; none if it is silent."""
-        return self._call_or([], "interventions")
+    def resumed(self) -> dict[str, int]:
+        """Return when each store was last resumed; nothing if the service is silent."""
+        return self._call_or({}, "resumed")
 
 
 def running_services(

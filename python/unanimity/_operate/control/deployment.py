@@ -8,7 +8,7 @@ opened for writing for only one change, because each opening of a journal provid
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ..._backends.consensus.views import ClusterStatus
 from ..._base.arguments import NAME_MAX, checked_text
+from ..._base.contexts import contextmanager
 from ..._base.forks import cached_property
 from ..._base.formatting import journal_options
 from ..._base.ids import mint
@@ -26,7 +27,8 @@ from ..._config.node import has_cluster
 from ..._coordination.dropped_work import items_in
 from ..._engine import CANCEL_TOPIC, DISMISSED_TOPIC, DROPPED_ID, RETRY_TOPIC, JournalReader
 from ..._exceptions import ConfigError, ConsensusError, InvalidRequest, JournalError, UnanimityError
-from ..._observe.history.records import ALL
+from ..._observe.history.operators import SENT_BY_OPERATOR
+from ..._observe.history.records import ALL, unstarted_among, unstarted_filter
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
 from ..._workflows.client.step_records import describe_or_step
@@ -36,6 +38,7 @@ from .cluster import status_of_cluster
 from .health import cut_off_services, read_health
 from .local_sockets import NODE
 from .locks import Locks, read_locks
+from .offline_actions import OfflineActions
 from .redriving import parked_steps, plan_of
 from .service_reader import ServiceReader
 from .stuck import AFTER_SECONDS, OpenWork, find_open_work, open_coordinations
@@ -48,8 +51,11 @@ if TYPE_CHECKING:
 
 Reader: TypeAlias = JournalReader | ServiceClient | ServiceReader
 Service: TypeAlias = ServiceClient | ServiceReader
-SENT_BY_OPERATOR = ", sent by an operator: "
-"""Precedes the reason in the id of an operator's message, which is how the journal records it."""
+Writer: TypeAlias = OfflineActions | Service
+NO_RESENDER = (
+    "no running service on this machine is configured with this coordination's stores; start one, "
+    "then retry"
+)
 
 
 @dataclass
@@ -165,14 +171,29 @@ class Deployment:
                 row = self.reader.describe(letter["coordination_id"]) or row
         return self.services().get(row["owner"])
 
-    def _writer(self) -> AbstractContextManager[Reader]:
-        return self.open_for_writing() if self.open_for_writing else nullcontext(self.reader)
+    @contextmanager
+    def _writer(self) -> Iterator[Writer]:
+        with self.open_for_writing() if self.open_for_writing else nullcontext(self.reader) as it:
+            yield writer_of(it)
 
-    def _driver_of(self, coordination_id: str) -> AbstractContextManager[Reader]:
+    def resender_of(self, id: str) -> Service | None:
+        """Return a service that can resend a decision to the stores that have rejected it."""
+        if (driver := self.driver_of(id)) is not None:
+            return driver
+        stores = {*(self.reader.describe(id) or {}).get("rejecting_stores", ())}
+        for service in self.services().values():
+            with suppress(UnanimityError):
+                if stores <= {row["store"] for row in service.stores()}:
+                    return service
+        return None
+
+    def _driver_of(self, coordination_id: str) -> AbstractContextManager[Writer]:
         """Open the reader that can change a coordination: its service, if that is running."""
         reject_dispatcher(coordination_id)
         if self.reader.describe(coordination_id) is None:
-            raise InvalidRequest(f"the journal has no coordination {coordination_id}")
+            waiting = self.unstarted(coordination_id)
+            if waiting is None or waiting["completed_at"] is not None:
+                raise InvalidRequest(f"the journal has no coordination {coordination_id}")
         service = self.driver_of(coordination_id)
         return self._writer() if service is None else nullcontext(service)
 
@@ -209,6 +230,10 @@ class Deployment:
             return row
         service = self.services().get(row["owner"])
         return row if service is None else service.describe_live(id) or row
+
+    def unstarted(self, id: str) -> dict[str, Any] | None:
+        """Return the latest request with this id that was refused or is waiting."""
+        return unstarted_among(self.reader.history(unstarted_filter(id)))
 
     def open_work(
         self, after_seconds: float = AFTER_SECONDS, most: int = ALL, **known: Any
@@ -281,17 +306,11 @@ class Deployment:
         letters = parked_steps(self.reader, store)
         if cause is not None:
             letters = [letter for letter in letters if cause_of(letter) == cause]
-        plan = plan_of(self, letters)
-        with self._writer() as reader:
-            counts = plan.carry_out(reader, reason)
-        count = counts["now"] + counts["later"]
-        if plan.left and not count:
-            driver = ", ".join(plan.left)
-            raise InvalidRequest(
-                f"the steps of store {store} can only be retried by {driver}, which is not "
-                "responding"
-            )
-        return count
+        with self._writer() as writer:
+            counts = plan_of(self, letters).carry_out(writer, reason)
+        if counts["left"] and not counts["now"] + counts["later"]:
+            raise InvalidRequest(f"the processes that run the steps of {store} are not responding")
+        return counts["now"] + counts["later"]
 
     def resolve(self, coordination_id: str, outcome: str, reason: str) -> None:
         """Record an operator's decision about a coordination, or about a step of a run.
@@ -303,11 +322,14 @@ class Deployment:
                 reader.send(DROPPED_ID, DISMISSED_TOPIC, reason, coordination_id)
             return
         call = self._call_of(coordination_id)
+        if call is None and outcome == "retry":
+            if (service := self.resender_of(coordination_id)) is None:
+                raise InvalidRequest(NO_RESENDER)
+            service.resolve(coordination_id, outcome, reason)
+            return
         if call is None:
             with self._driver_of(coordination_id) as driver:
-                if outcome in ("commit", "abort") and hasattr(driver, "discard_held"):
-                    driver.discard_held(coordination_id)
-                driver.resolve(coordination_id, outcome, reason)
+                driver.mark(coordination_id, outcome, reason)
             return
         if not self.reader.dead_letters(None, coordination_id):
             raise InvalidRequest(f"the step {coordination_id} is no longer parked")
@@ -419,6 +441,11 @@ class Deployment:
         why = f"has a store named {store}; known stores: {known}"
         why = why if self.services() else "is responding on this machine"
         raise InvalidRequest(f"no running service that uses the journal {self.label} {why}")
+
+
+def writer_of(reader: Reader) -> Writer:
+    """Return the object that performs an operator's actions through a reader, and records them."""
+    return OfflineActions(reader) if isinstance(reader, JournalReader) else reader
 
 
 def _probe(service: Service) -> str | None:

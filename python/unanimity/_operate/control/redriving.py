@@ -1,8 +1,8 @@
 """Retries parked steps in bulk, each through the process that is able to.
 
 That process is the service that drives the step's coordination, or else the next service that opens
-the journal. Invariant: a coordination owned by a live process is changed only by that process, even
-if it is not responding.
+the journal. A service without a local socket gets the command through the journal. Invariant: a
+coordination owned by a live process is changed only by that process.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 from ..._base.batches import batches
 from ..._base.workflow_names import call_in
 from ..._engine import JournalReader
+from ..._exceptions import InvalidRequest
 from ..._observe.history.records import ALL, history_filter
 from ..._observe.history.steps import DeadLetter, chosen_letters, is_projection
 from ..._workflows.client.run_listing import read_runs, run_filter
 
 if TYPE_CHECKING:
-    from .deployment import Deployment, Reader, Service
+    from .deployment import Deployment, Reader, Service, Writer
 
 # Steps per call to a service: few enough to finish within the timeout on a slow disk.
 _BATCH = 500
@@ -39,23 +40,32 @@ class Plan:
     """Retried by the running services that drive them."""
     later: list[DeadLetter] = field(default_factory=list)
     """Retried by the next service that opens the journal."""
+    remote: dict[str, list[DeadLetter]] = field(default_factory=dict)
+    """Retried by the other processes that drive them, by the name of the process."""
     left: dict[str, int] = field(default_factory=dict)
-    """The number of steps, by process, not retried because it is alive but not responding."""
+    """The number of steps that those processes have not retried, because they did not respond."""
 
     def counts(self) -> dict[str, int]:
         """Count the steps in each category."""
-        now = sum(len(letters) for _, letters in self.now)
+        now = sum(len(letters) for _, letters in (*self.now, *self.remote.items()))
         return {"now": now, "later": len(self.later), "left": sum(self.left.values())}
 
-    def carry_out(self, reader: Reader, reason: str | None) -> dict[str, int]:
-        """Retry the steps and return their counts. `reader` must have write access."""
+    def carry_out(self, writer: Writer, reason: str | None) -> dict[str, int]:
+        """Retry the steps and return their counts."""
         calls = ((it, some) for it, letters in self.now for some in batches(letters, _BATCH))
         now = sum(service.redrive_steps(_ids(some), reason) for service, some in calls)
+        for process, letters in self.remote.items():
+            for index, some in enumerate(batches(letters, _BATCH)):
+                try:
+                    now += writer.redrive_steps(_ids(some), reason)
+                except InvalidRequest:
+                    self.left[process] = len(letters) - index * _BATCH
+                    break
         projections = [letter.operation_id for letter in self.later if is_projection(letter)]
-        later = sum(reader.redrive(operation_id, None, reason) for operation_id in projections)
+        later = sum(writer.redrive(operation_id, None, reason) for operation_id in projections)
         steps = [letter for letter in self.later if not is_projection(letter)]
         if steps:
-            later += reader.redrive_steps(_ids(steps), reason)
+            later += writer.redrive_steps(_ids(steps), reason)
         return {**self.counts(), "now": now, "later": later}
 
 
@@ -91,6 +101,6 @@ def plan_of(deployment: Deployment, letters: list[DeadLetter]) -> Plan:
             now.setdefault(owner, []).append(letter)
         else:
             process = alive.get(owner, "a service that takes over these steps")
-            plan.left[process] = plan.left.get(process, 0) + 1
+            plan.remote.setdefault(process, []).append(letter)
     plan.now = [(services[owner], letters) for owner, letters in now.items()]
     return plan

@@ -13,7 +13,6 @@ import concurrent.futures
 import os
 import time
 import weakref
-from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -27,6 +26,7 @@ from ..._coordination.internals import Internals
 from ..._engine import Coordinator, Runs, Streams
 from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityError
 from ..._observe.health import PROBE_SECONDS, TITLES, alerts_of, describe, name_of
+from ..._observe.history.operators import message_action
 from ..._workflows.client.step_records import describe_or_step
 from .long_operations import Work, follow, submit
 
@@ -49,7 +49,6 @@ _ROW_BATCH = 8
 _DELIVERY_SECONDS = 1.0
 # How long one request waits for the result of a long operation.
 _WORK_SECONDS = 20.0
-_INTERVENTIONS_MAX = 500
 
 
 class NoResponse(UnanimityError):
@@ -67,7 +66,7 @@ class ServiceReader:
         self._loop = loop
         self._paused_by: dict[str, tuple[str | None, int]] = {}
         """For each paused store, the user who paused it and the time in microseconds."""
-        self._interventions: deque[dict[str, Any]] = deque(maxlen=_INTERVENTIONS_MAX)
+        self._resumed: dict[str, int] = {}
         self._work = Work()
 
     def service(self) -> AuditedService:
@@ -156,23 +155,27 @@ class ServiceReader:
         """Send a message to a workflow run. Returns False if the run has finished."""
         why = value if topic in (_engine.CANCEL_TOPIC, _engine.RETRY_TOPIC) else None
         _log(f"send the message '{topic}' to {run_id} with the id {id}", why)
-        return self._call_coordinator(Runs.send, run_id, id, topic, value)
+        if is_sent := self._call_coordinator(Runs.send, run_id, id, topic, value):
+            self._record_action(*message_action(run_id, topic, value, id))
+        return is_sent
 
     def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
         """Pause or resume a schedule, or run it now and return the id of the run."""
         from ..._workflows.client.schedules import Schedule, change
+        from .workflow_actions import schedule_action
 
         schedule = Schedule(cast("Any", Internals(self.service()).required_workflows()), id)
         run_id = self._run_on_loop(lambda _: change(schedule, command))
-        did = "ran" if command == "run" else f"{command}d"
-        self._record_intervention(f"{did} the schedule {id}", reason, by)
+        self._record_action(None, schedule_action(id, command), reason, by)
         _log(f"{command} the schedule {id}", reason, by)
         return run_id
 
     def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
         """End a step of a workflow run. Returns False if the run has finished."""
         _log(f"resolve {run_id}//{call} as {outcome}", reason)
-        return self._call_coordinator(Runs.resolve_call, (run_id, call), outcome, reason)
+        if is_sent := self._call_coordinator(Runs.resolve_call, (run_id, call), outcome, reason):
+            self._record_action(f"{run_id}//{call}", f"resolved: {outcome}", reason)
+        return is_sent
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -224,11 +227,15 @@ class ServiceReader:
         assert row is not None, "the coordination was just resolved"
         return row
 
-    def discard_held(self, id: str) -> None:
-        """Discard the changes of a commit that stores have rejected, but still hold."""
-        from ..._coordination.redelivery import discard_held
+    def mark(self, id: str, outcome: str, reason: str) -> None:
+        """Like `resolve` after a manual repair: no store applies its change any more."""
+        _log(f"mark {id} as {outcome}", reason)
+        self._call_coordinator(Coordinator.mark, id, outcome, reason)
+        self._record_action(id, f"resolved: {outcome}", reason)
 
-        self._run_on_loop(lambda service: discard_held(service, id))
+    def actions(self, limit: int) -> list[dict[str, Any]]:
+        """List the latest actions of operators, newest first."""
+        return self._call_coordinator(Coordinator.actions, limit)
 
     def preview(self, id: str, outcome: str) -> list[str]:
         """Return what `resolve` would record, without recording it."""
@@ -296,7 +303,7 @@ class ServiceReader:
             Internals(self.service()).required_workflows()
             did = wording_of(kind, arguments)
             why, who = arguments.get("reason"), arguments.get("by")
-            self._record_intervention(f"asked to {did}", why, who)
+            self._record_action(None, f"asked to {did}", why, who)
             _log(did, why, who)
         return self._work.begin(kind, arguments, self.service(), self._loop)
 
@@ -315,7 +322,9 @@ class ServiceReader:
     def abort(self, id: str, reason: str) -> bool:
         """Abort an undecided coordination. Returns whether it is aborted."""
         _log(f"abort {id}", reason)
-        return self._run_on_loop(lambda service: _abort(service, id, reason))
+        if is_aborted := self._run_on_loop(lambda service: _abort(service, id, reason)):
+            self._record_action(id, "aborted", reason)
+        return is_aborted
 
     def stalls(self) -> list[Any]:
         """List the subject, cause, remedy and age of the work that cannot proceed here."""
@@ -361,9 +370,9 @@ class ServiceReader:
         """Pause a store until it is resumed or the process exits."""
         if not self.coordinator().pause(store, reason):
             raise _unknown_store(store, self.service())
-        self._record_intervention(f"paused {store}", reason, by)
         _log(f"pause the store {store}", reason, by)
         self._paused_by[store] = by, time.time_ns() // 1000
+        self._record_action(None, f"paused {store}", reason, by)
 
     def resume(self, store: str, by: str | None = None, reason: str | None = None) -> bool:
         """Resume a paused store. Returns False if it was not paused."""
@@ -373,7 +382,8 @@ class ServiceReader:
         _log(f"resume the store {store}", reason, by)
         was_paused = self.coordinator().resume(store)
         if was_paused:
-            self._record_intervention(f"resumed {store}", reason, by, resumed=store)
+            self._resumed[store] = time.time_ns() // 1000
+            self._record_action(None, f"resumed {store}", reason, by)
         return was_paused
 
     def release(self, holder: str, reason: str) -> int:
@@ -388,7 +398,7 @@ class ServiceReader:
             )
         count = self._run_on_loop(lambda service: _release_all(service, holder))
         if count:
-            self._record_intervention(f"released {count_of(count, 'lock')} of {holder}", reason)
+            self._record_action(None, f"released {count_of(count, 'lock')} of {holder}", reason)
             _log(f"release {count_of(count, 'lock')} of {holder}", reason)
         return count
 
@@ -420,7 +430,7 @@ class ServiceReader:
         state = self._run_on_loop(lambda service: decide(service, id, decision, by, reason, digest))
         if state is not None:
             outcome = ", which was outdated" if state == "outdated" else ""
-            self._record_intervention(f"{decision} the draft {id}{outcome}", None, by)
+            self._record_action(None, f"{decision} the draft {id}{outcome}", None, by)
         return state
 
     def revert_draft(self, id: str, by: str, reason: str) -> str:
@@ -429,19 +439,18 @@ class ServiceReader:
 
         _log(f"propose reverting the draft {id}", reason, by)
         inverse = self._run_on_loop(lambda service: propose_revert(service, id))
-        self._record_intervention(f"proposed reverting the draft {id}", reason, by)
+        self._record_action(None, f"proposed reverting the draft {id}", reason, by)
         return inverse
 
-    def _record_intervention(
-        self, did: str, why: str | None, who: str | None = None, **fields: str
+    def _record_action(
+        self, id: str | None, did: str, why: str | None, who: str | None = None
     ) -> None:
-        """Remember an operator action that is not journaled. The reason may be signed."""
-        at = time.time_ns() // 1000
-        self._interventions.append({"at": at, "who": who, "did": did, "why": why, **fields})
+        """Record an operator's action in the journal. The reason may be signed."""
+        self._run_on_loop(lambda service: Internals(service).record_action(id, did, why, who))
 
-    def interventions(self) -> list[dict[str, Any]]:
-        """List recent actions on stores, locks and drafts, which belong to no coordination."""
-        return list(self._interventions)
+    def resumed(self) -> dict[str, int]:
+        """Return when each store was last resumed, in microseconds since the Unix epoch."""
+        return dict(self._resumed)
 
     def waits(self) -> dict[str, Any]:
         """Return the wait-for graph, what each waiter wants, and the holders' processes."""
@@ -489,7 +498,7 @@ async def _abort(service: AuditedService, id: str, reason: str) -> bool:
     aborting = asyncio.ensure_future(service.abort_coordination(id, reason))
     while not aborting.done():
         await asyncio.wait({aborting}, timeout=_DELIVERY_SECONDS)
-        record = None if aborting.done() else await service.describe(id)
+        record = None if aborting.done() else await Internals(service).describe(id)
         if record is not None and record.decision == "ABORT":
             # The task's error can be discarded, because the journal records the outcome.
             aborting.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -482,9 +482,7 @@ def _stuck(
     silent = live if silent is None else silent
     coordinations = {record.coordination_id: record for record in records}
     for letter in letters:
-        own = coordinations.get(letter.coordination_id)
-        owner = "" if own is None else own.owner
-        yield _parked(letter, own, live[owner] if owner in silent else None)
+        yield _parked(letter, coordinations.get(letter.coordination_id))
     parked = {letter.coordination_id for letter in letters}
     now = datetime.now(timezone.utc)
     for record in reversed(records):
@@ -510,19 +508,11 @@ def _under_sagas(
     ]
 
 
-def _parked(letter: DeadLetter, record: CoordinationRecord | None, driver: str | None) -> Stuck:
+def _parked(letter: DeadLetter, record: CoordinationRecord | None) -> Stuck:
     tries = f"{letter.attempts} times" if letter.attempts != 1 else "once"
     word = cause_of(letter)
     redrive = command("redrive", letter.operation_id, coordination=letter.coordination_id)
     redrive_all = command("redrive-all", store=letter.store)
-
-    def step(method: str, shell: str) -> str:
-        if driver is None:
-            return f"fix the cause, then run `{shell}`"
-        return (
-            f"fix the cause, then call service.{method}() in {driver}; or stop that process and "
-            f"run `{shell}` before you restart the process"
-        )
 
     return Stuck(
         kind="parked",
@@ -531,10 +521,10 @@ def _parked(letter: DeadLetter, record: CoordinationRecord | None, driver: str |
         state="parked" if record is None else record.state.value,
         since=letter.parked_at,
         why=f"{word} {tries}: {letter.error_message}",
-        next_step=step("redrive", redrive) + _way_without_retry(letter, record),
+        next_step=f"fix the cause, then run `{redrive}`" + _way_without_retry(letter, record),
         cause=word,
         store=letter.store,
-        next_for_all=step("redrive_all", redrive_all),
+        next_for_all=f"fix the cause, then run `{redrive_all}`",
     )
 
 
@@ -569,9 +559,7 @@ def _classify(
     stores = ", ".join(record.participating_stores)
     if record.state is TransactionState.FAILED:
         word = record.error_message or "a store contradicts the decision"
-        if is_silent:
-            step = f"repair the data in the store, then call service.resolve() in {driver}"
-        elif driver is None:
+        if driver is None or is_silent:
             resolve = command("resolve", record.coordination_id, "commit", reason="why")
             step = (
                 f"repair the data in the store, then run `{resolve}` (or the same command with "
@@ -583,11 +571,8 @@ def _classify(
                 f"fix the cause, then run `{retry}`; or repair the data in the store manually and "
                 "run the same command with 'commit' or 'abort' instead of 'retry'"
             )
-        # The journal has no responses of an open commit, but its message names the store.
-        refused = [it for it in record.participating_stores if f"but store '{it}'" in word]
-        return stuck(
-            "operator", word, step, f"{', '.join(refused) or 'a store'} rejected the decision"
-        )
+        refused = ", ".join(record._rejecting_stores) or "a store"
+        return stuck("operator", word, step, f"{refused} rejected the decision")
     run, is_old = record._run, now - record.created_at > timedelta(seconds=after_seconds)
     if (
         run is not None

@@ -123,6 +123,9 @@ async def _operate_before_closing(
     """Like `operate`, in a service that closes next, and may be the only one."""
     workflows = cast("Workflows", Internals(service).required_workflows())
     begun_at = utc_time(workflows.runs.time())
+    if not arguments.get("dry_run"):
+        did, why = f"asked to {wording_of(kind, arguments)}", arguments.get("reason")
+        await Internals(service).record_action(None, did, why, arguments.get("by"))
     result = await operate(service, kind, arguments, report)
     if result.get("action") == "cancel" and result["matched"] and not result["is_dry_run"]:
         selection = bulk_actions.Selection(**arguments["selection"])
@@ -139,6 +142,11 @@ def wording_of(kind: str, arguments: Mapping[str, Any]) -> str:
     if kind == "change_queue":
         return f"{action} the queue {arguments.get('name')}"
     return f"{action} all runs that match a filter"
+
+
+def schedule_action(id: str, command: str) -> str:
+    """Describe a change of a schedule that has been made."""
+    return f"{'ran' if command == 'run' else f'{command}d'} the schedule {id}"
 
 
 @dataclass(frozen=True)
@@ -192,10 +200,13 @@ class Operator:
 
     def change_schedule(self, id: str, command: str, reason: str, by: str) -> Any:
         """Pause or resume a schedule, or run it now and return the id of the run."""
-        return self._act(
-            lambda it: it.change_schedule(id, command, reason, by),
-            lambda it: change(it.get_schedule(id), command),
-        )
+
+        async def in_own(service: Any) -> str | None:
+            run_id = await change(service.get_schedule(id), command)
+            await Internals(service).record_action(None, schedule_action(id, command), reason, by)
+            return run_id
+
+        return self._act(lambda it: it.change_schedule(id, command, reason, by), in_own)
 
     def send(self, **message: Any) -> Any:
         """Call `CoordinationService.send` with these arguments."""

@@ -20,10 +20,13 @@ from ..._base.arguments import checked_count, checked_text
 from ..._config import CoordinationConfig
 from ..._coordination.inspection import ServiceInspection
 from ..._coordination.outcome_lookup import status_for_caller
+from ..._coordination.streams import read_all
 from ..._exceptions import LockError
 from ..._observe.history.records import ALL, CoordinationRecord
+from ..._observe.history.steps import DeadLetter
+from ..._observe.history.streams import ProjectionRecord
 from ..._runtime.bridge import in_thread
-from ..._types import CoordinationResult, Failure, TransactionState
+from ..._types import CoordinationResult, Event, Failure, TransactionState
 from ..._workflows.client.dispatcher_listing import (
     QueueList,
     ScheduleList,
@@ -165,6 +168,28 @@ class Inspector(ServiceInspection):
         return await self._read(
             lambda it: RunList(islice(find_runs(it.reader, chosen, it.processes()), limit))
         )
+
+    async def dead_letters(self) -> list[DeadLetter]:
+        """List the parked steps: those that have used up their retries and wait for an operator."""
+        return await self._read(lambda it: [*map(DeadLetter.from_engine, it.reader.dead_letters())])
+
+    async def projections(self) -> list[ProjectionRecord]:
+        """Return the progress of each projection, such as the last event that it has applied."""
+        rows = await self._read(lambda it: it.reader.projections())
+        return [ProjectionRecord(*row) for row in rows]
+
+    async def read_stream(
+        self, stream_id: str, from_version: int = 0, limit: int | None = None
+    ) -> list[Event]:
+        """Return the events of an event stream in order, starting at `from_version`.
+
+        It returns all of them, unless you pass `limit`.
+        """
+
+        async def read_page(first: int, most: int) -> list[Event]:
+            return await self._read(lambda it: it.reader.stream(stream_id, first, most))
+
+        return await read_all(read_page, stream_id, from_version, limit)
 
     async def queues(self) -> QueueList:
         """List the workflow queues, each with its name, limits, and waiting and running work.

@@ -181,6 +181,9 @@ async def _matches(
 ) -> bool:
     if not selection.includes(run) or (selection.cause and selection.cause != cause_of(run)):
         return False
+    if selection.cause and run.parent is not None:
+        # A cause counts a child's failure under its parent.
+        return False
     return run.state in selection.states_for(action) or await _is_cancelled(workflows, run)
 
 

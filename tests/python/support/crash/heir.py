@@ -82,7 +82,8 @@ async def judge(world: World) -> dict[str, Any]:
         seconds = time.monotonic() - began
         before = await world.facts(stores)
         names = {name for shown in before.values() for name in shown}
-        states = {row.coordination_id: row.state.value for row in await service.history(limit=1000)}
+        rows = await service.history(limit=1000)
+        states = {row.coordination_id: row.state.value for row in rows if row.has_begun}
         fresh = [f"fresh-{os.getpid()}"]
         requests = map(world.request, fresh)
         answers = await asyncio.gather(*map(service.coordinate_transaction, requests))

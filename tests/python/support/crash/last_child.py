@@ -115,7 +115,7 @@ async def judge(world: LastWorld) -> dict[str, Any]:
             await asyncio.sleep(0.05)
         fresh = await service.coordinate_transaction(world.request(1000))
         rows = [row["n"] for row in await world.rows.fetch("SELECT n FROM t ORDER BY n")]
-        history = await service.history(limit=1000)
+        history = [it for it in await service.history(limit=1000) if it.has_begun]
         return {
             "left": left,
             "rows": rows,

@@ -36,7 +36,8 @@ async def judge(world: StepWorld) -> dict[str, Any]:
     async with world.service(stores) as service:
         left = await settle(service)
         facts = await world.facts(stores)
-        states = {row.coordination_id: row.state.value for row in await service.history(limit=9999)}
+        rows = await service.history(limit=9999)
+        states = {row.coordination_id: row.state.value for row in rows if row.has_begun}
         parked = [letter.operation_id for letter in await service.dead_letters()]
         fresh = [f"fresh-{os.getpid()}"]
         requests = map(world.request, fresh)

@@ -60,7 +60,7 @@ class Twin:
             rows = await self.service.history(
                 state=["initiated", "preparing", "prepared", "committing", "aborting", "failed"]
             )
-            left["open"] = [row.coordination_id for row in rows]
+            left["open"] = [row.coordination_id for row in rows if row.has_begun]
             left = {name: ids for name, ids in left.items() if ids}
             seconds = time.monotonic() - began
             if not left or seconds > PATIENCE:

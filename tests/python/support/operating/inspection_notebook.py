@@ -27,5 +27,6 @@ async def run_notebook(config: Path | str) -> dict[str, str]:
             assert "data" in output, output
             line = cell.source.splitlines()[-1]
             name = (re.findall(r"deployment\.(\w+)", line) or re.findall(r"(\w+)\(", line))[-1]
-            shown[name] = output.data.get("text/html", output.data["text/plain"])
+            text = output.data.get("text/html", output.data["text/plain"])
+            shown[name] = shown.get(name, "") + text
     return shown

@@ -213,6 +213,10 @@ class World(AsyncExitStack):
         await asyncio.wait_for(asyncio.gather(*self.tasks), PATIENCE)
         service, changes = self.service, defaultdict(list)
 
+        async def begun(name):
+            record = await service.describe(name)
+            return record if record and record.has_begun else None
+
         async def is_idle():
             states = ["initiated", "preparing", "prepared", "committing", "aborting"]
             active = [await it.list_active_coordinations() for it in self.services]
@@ -221,14 +225,14 @@ class World(AsyncExitStack):
         await until(is_idle, "the end of all coordinations")
         assert await service.dead_letters() == []
         for name, (kind, stores, key, want) in self.sent.items():
-            record = await service.describe(name)
+            record = await begun(name)
             end = record.state.value if record else "aborted"
             assert want in (None, end), (name, record)
             found = "".join(it for it in "abz" if name in self.added[it])
             assert found == (stores if end == "committed" else ""), (name, end)
             if kind in NEVER_UNDONE and record:
                 changes[key, stores].append((record.created_at, name))
-        recorded = [await service.describe(name) for name in self.sent]
+        recorded = [await begun(name) for name in self.sent]
         states = Counter(record.state.value for record in recorded if record)
         assert (await service.overview()).states == states
         assert (await service.latency()).coordinations == states.total()

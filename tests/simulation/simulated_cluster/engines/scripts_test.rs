@@ -172,7 +172,7 @@ fn a_redrive_right_after_an_adoption_is_carried_out() {
 }
 
 #[test]
-fn a_replaced_process_acknowledges_no_command_and_lets_go() {
+fn a_replaced_process_passes_commands_to_its_successor_and_lets_go() {
     script(2, |world| {
         let works = ["redriven", "resolved", "left"]
             .map(|id| Work { fate: Fate::Parks, ..Work::new(id, Kind::Saga) });
@@ -185,8 +185,9 @@ fn a_replaced_process_acknowledges_no_command_and_lets_go() {
         let resolved = world.resolve(0, &works[1].id, Decision::Abort);
         world.run_for(MOMENT);
         world.stall(0, false);
-        assert!(matches!(world.answer(&redriven), Err(EngineError::CannotRedrive { .. })));
-        assert!(matches!(world.answer(&resolved), Err(EngineError::CannotResolve { .. })));
+        // The world checks that an acknowledged command is recorded.
+        assert_eq!(world.answer(&redriven), Ok(true));
+        assert!(world.answer(&resolved).is_ok());
         world.run_until("that it lets go", |world| world.driven(0).is_empty());
     });
 }

@@ -48,6 +48,12 @@ pub(crate) fn author(target: &Target) -> Author {
     }
 }
 
+/// The operator's reason in the outcome of a coordination that was resolved against its decision.
+pub(crate) fn contrary_reason(message: &str) -> Option<&str> {
+    let (_, rest) = message.split_once("operator resolved the coordination as ")?;
+    Some(rest.split_once(": ")?.1.rsplit_once(". Check the stores")?.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -168,6 +168,8 @@ impl EventSourcing {
             voted_at: None,
             delivery_asked_at: Some(self.lifecycle.began_at),
             contradiction: None,
+            resolution: None,
+            lock_wait_us: 0,
             acknowledged_at: *projected_at,
             attempts: 0,
         };

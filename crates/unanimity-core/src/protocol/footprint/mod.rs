@@ -318,6 +318,9 @@ impl<'a> Footprint<'a> {
                 delivery_asked_at: _,
                 acknowledged_at: _,
                 contradiction: _,
+                // The outcome's message repeats it.
+                resolution: _,
+                lock_wait_us: _,
                 attempts: _,
             } = store;
             self.texts.extend(note.as_deref());
@@ -361,6 +364,7 @@ impl<'a> Footprint<'a> {
                 parked_at: _,
                 intervention: _,
                 failure,
+                lock_wait_us: _,
             } = step;
             self.failure(failure.as_deref());
             self.values.extend(result.iter().map(|result| ("", Cow::Borrowed(result))));

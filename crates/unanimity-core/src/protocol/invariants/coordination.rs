@@ -39,7 +39,7 @@ impl<S> Before<S> {
     {
         let cause = match input {
             Input::Overruled(_) => Cause::Overruled,
-            Input::Resolved { .. } => Cause::Operator,
+            Input::Resolved { .. } | Input::Marked { .. } => Cause::Operator,
             Input::Proposed { taken: true }
             | Input::ProposalRefused { .. }
             | Input::DecisionRead(DecisionStatus::Decided { .. }) => Cause::Verdict,

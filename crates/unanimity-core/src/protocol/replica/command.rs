@@ -152,6 +152,13 @@ pub enum Command {
         /// Its new text.
         text: String,
     },
+    /// Changes the notices that processes leave for each other. Returns [`Answer::Done`].
+    Notices {
+        /// The keys to write, with their values.
+        put: Vec<(String, String)>,
+        /// The keys to delete.
+        delete: Vec<String>,
+    },
     /// Requests locks for one requester, all or none. Returns [`Answer::Granted`],
     /// [`Answer::Refused`] or [`Answer::Waits`]. In the last case, the result arrives as an effect.
     Acquire {

@@ -612,7 +612,8 @@ impl Replica {
         // The first entry needs them, and an upgrade would wait until every node has started.
         self.rules = self.rules.max(super::Rules::RESTORES);
         self.ledger.coordinations.values_mut().for_each(|it| it.mark_restored(restore));
-        self.notes.retain(|key, _| !key.starts_with(KEY_PREFIX) || key == UNSTATED_AGE_KEY);
+        Arc::make_mut(&mut self.notes)
+            .retain(|key, _| !key.starts_with(KEY_PREFIX) || key == UNSTATED_AGE_KEY);
     }
 
     /// The error of a failed archive read. From then on, the results of queries may be incomplete.

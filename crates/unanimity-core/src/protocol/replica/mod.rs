@@ -103,7 +103,8 @@ pub struct Replica {
     rules: Rules,
     events: Events,
     arrival: Option<Arrival>,
-    notes: BTreeMap<String, String>,
+    /// The notes and the notices. There may be thousands, and long queries copy the replica.
+    notes: Arc<BTreeMap<String, String>>,
     has_archive: bool,
 }
 
@@ -229,14 +230,11 @@ impl Replica {
             Command::ForgetDecisions { decisions } => {
                 Answer::Count(self.ledger.forget_decisions(point, decisions))
             }
-            Command::Note { key, text } => {
-                if text.is_empty() {
-                    self.notes.remove(key);
-                } else {
-                    self.notes.insert(key.clone(), text.clone());
-                }
-                Answer::Done
+            Command::Note { key, text } if text.is_empty() => {
+                self.change_notes(&[], std::slice::from_ref(key))
             }
+            Command::Note { key, text } => self.change_notes(&[(key.clone(), text.clone())], &[]),
+            Command::Notices { put, delete } => self.change_notes(put, delete),
             Command::Upgrade { rules } => {
                 self.rules = self.rules.max(*rules);
                 Answer::Done
@@ -257,6 +255,15 @@ impl Replica {
             }
             locks => self.execute_lock(instance, locks, Step::new(point.now, effects)),
         }
+    }
+
+    fn change_notes(&mut self, put: &[(String, String)], delete: &[String]) -> Answer {
+        let notes = Arc::make_mut(&mut self.notes);
+        for key in delete {
+            notes.remove(key);
+        }
+        notes.extend(put.iter().cloned());
+        Answer::Done
     }
 
     fn tombstone_against(&self, record: &Record, at: Timestamp) -> Option<Arc<Coordination>> {
@@ -491,6 +498,11 @@ impl Replica {
         chosen.map(|(key, text)| (key.clone(), text.clone())).collect()
     }
 
+    /// The notes from one key up to but excluding another, highest key first.
+    pub fn notes_between(&self, from: &str, to: &str) -> impl Iterator<Item = (&String, &String)> {
+        self.notes.range(from.to_owned()..to.max(from).to_owned()).rev()
+    }
+
     /// The processes that have a session.
     pub fn instances(&self) -> impl Iterator<Item = &InstanceId> {
         self.sessions.alive()
@@ -581,7 +593,7 @@ impl Replica {
             rules: self.rules,
             events,
             arrival: self.arrival.clone(),
-            notes: self.notes.clone(),
+            notes: Arc::clone(&self.notes),
         };
         let bytes = if self.rules >= Rules::EVENTS {
             serde_json::to_vec(&Upgraded { state })
@@ -635,7 +647,7 @@ struct State {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     arrival: Option<Arrival>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    notes: BTreeMap<String, String>,
+    notes: Arc<BTreeMap<String, String>>,
 }
 
 /// The state of a cluster that uses [`Rules::EVENTS`]. The wrapper makes it unreadable for releases

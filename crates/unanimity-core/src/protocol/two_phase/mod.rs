@@ -438,6 +438,10 @@ impl TwoPhase {
             return self.lifecycle.cancel_locking(lifecycle::requested_reason(&reason));
         }
         if self.lifecycle.state != State::Preparing {
+            if self.lifecycle.state == State::Proposing && self.last.is_some() {
+                // The engine cancels the last resource's statements, which may make it roll back.
+                self.lifecycle.reason.get_or_insert(lifecycle::requested_reason(&reason));
+            }
             return self.lifecycle.only(Rule::AbortTooLate);
         }
         let reason = lifecycle::requested_reason(&reason);
@@ -466,6 +470,8 @@ impl TwoPhase {
         self.lifecycle.apply(Rule::LastRefused);
         let vote_kind = self.participants[last].voted(now, vote);
         let reason = self.vote_reason(last, vote_kind);
+        let requested = self.lifecycle.reason.take().filter(|_| reason.code != COMMITTED_BEFORE);
+        let reason = requested.unwrap_or(reason);
         self.record_decision(now, Decision::Abort, Some(reason), &mut effects);
         effects
     }
@@ -546,6 +552,26 @@ impl TwoPhase {
         Ok(effects)
     }
 
+    /// Resolves a contradiction so that no store applies the change any more.
+    fn marked(
+        &mut self,
+        now: Timestamp,
+        decision: Decision,
+        reason: &str,
+    ) -> Result<Vec<Effect>, ProtocolError> {
+        if self.participants.iter().any(|it| it.has_contradicted) {
+            // A call that is in flight could still overwrite the repair.
+            let is_settled = self.participants.iter().all(ParticipantState::is_settled);
+            if !is_settled || self.lifecycle.state != State::Heuristic {
+                return Err(self.lifecycle.impossible("Marked"));
+            }
+            for participant in self.participants.iter_mut().filter(|it| it.has_contradicted) {
+                participant.contradiction = Some(Contradiction::Repaired);
+            }
+        }
+        self.resolved(now, decision, reason)
+    }
+
     fn resolved(
         &mut self,
         now: Timestamp,
@@ -586,6 +612,9 @@ impl TwoPhase {
                 if standing != decision {
                     self.contradicted_outcome =
                         Some(self.resolved_against_outcome(standing, decision, reason));
+                }
+                for participant in self.participants.iter_mut().filter(|it| it.has_contradicted) {
+                    participant.resolution = Some(reason.to_owned());
                 }
                 self.lifecycle.apply(Rule::ResolvedHeuristic);
                 self.settle_unresponsive_stores(decision, reason, &mut effects);
@@ -1005,6 +1034,7 @@ impl TwoPhase {
             Input::Overruled(standing) => self.overruled(now, standing)?,
             Input::AbortRequested { reason, .. } => self.abort_requested(now, reason),
             Input::Resolved { decision, reason } => self.resolved(now, decision, &reason)?,
+            Input::Marked { decision, reason } => self.marked(now, decision, &reason)?,
             Input::TimeReached => self.time_reached(now),
             _ => return Err(self.lifecycle.impossible(input.name())),
         };

@@ -201,13 +201,13 @@ impl TwoPhase {
             _ => None,
         };
         self.with_dropped(Outcome {
-            failure,
             kind,
             state,
             code,
             message,
             operations_completed,
             operations_failed,
+            failure,
         })
     }
 

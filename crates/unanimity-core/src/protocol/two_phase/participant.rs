@@ -88,6 +88,8 @@ pub(super) struct ParticipantState {
     pub(super) has_contradicted: bool,
     /// Why it has not followed the decision.
     pub(super) contradiction: Option<Contradiction>,
+    /// The reason of the operator who has resolved the contradiction.
+    pub(super) resolution: Option<String>,
     /// Whether the store's last response was an error in its own code.
     pub(super) has_store_bug: bool,
     /// The number of operations that the store has dropped at the commit. The note names them.
@@ -116,6 +118,7 @@ impl ParticipantState {
             attempts: 0,
             has_contradicted: false,
             contradiction: None,
+            resolution: None,
             has_store_bug: false,
             dropped: 0,
             abort_cause: AbortCause::Refused,
@@ -237,6 +240,8 @@ impl ParticipantState {
             acknowledged_at: self.acknowledged_at,
             attempts: self.attempts,
             contradiction: self.contradiction,
+            resolution: self.resolution.clone(),
+            lock_wait_us: 0,
         }
     }
 }

@@ -261,6 +261,7 @@ impl Workflow {
             redrives: Vec::new(),
             tracebacks: Vec::new(),
             intervention: None,
+            lock_wait_us: 0,
         }
     }
 }

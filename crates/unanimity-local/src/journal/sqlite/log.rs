@@ -11,6 +11,7 @@ use super::error::{Result, StorageError};
 use super::outline::{Outline, outline};
 use crate::base::clock::now;
 use crate::journal::Append;
+use crate::journal::notices::NoticeRange;
 use crate::journal::{NoteChange, NoteList};
 use crate::model::decode::Decode;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
@@ -275,6 +276,17 @@ pub(crate) fn notes(connection: &Connection, prefix: &str) -> Result<NoteList> {
     let sql = "SELECT key, value FROM journal_meta WHERE key >= ?1 AND key < ?1 || char(127)";
     let mut statement = connection.prepare_cached(sql)?;
     let rows = statement.query_map([prefix], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    Ok(rows.collect::<rusqlite::Result<_>>()?)
+}
+
+/// Reads notices, which are entries of `journal_meta` too.
+pub(crate) fn notices(connection: &Connection, range: &NoticeRange) -> Result<NoteList> {
+    let sql = "SELECT key, value FROM journal_meta WHERE key >= ?1 AND key < ?2 \
+               AND substr(key, length(key) + 1 - length(?3)) = ?3 \
+               ORDER BY key DESC LIMIT ?4 OFFSET ?5";
+    let mut statement = connection.prepare_cached(sql)?;
+    let parameters = (&range.from, &range.to, &range.suffix, range.limit, range.skip);
+    let rows = statement.query_map(parameters, |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok(rows.collect::<rusqlite::Result<_>>()?)
 }
 

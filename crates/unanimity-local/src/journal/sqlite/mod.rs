@@ -79,6 +79,7 @@ use self::tables::table_writer::{TableWriter, Tables};
 use self::view::View;
 use self::writer::Writer;
 use super::changes::NewChanges;
+use super::notices::{NoticeRange, Notices};
 use super::runs::Runs;
 use super::streams::Streams;
 use super::{
@@ -614,6 +615,10 @@ impl Journal for SqliteJournal {
         self.submit(reply, move |writer, reply| writer.notes(change, prefix, reply));
     }
 
+    fn notices(&self) -> Option<&dyn Notices> {
+        Some(self)
+    }
+
     fn is_alone(&self) -> bool {
         self.location == Location::Memory || self.instances.is_alone()
     }
@@ -719,6 +724,23 @@ impl Journal for SqliteJournal {
         let Some(thread) = thread else { return };
         join_unless_current(thread);
         self.instances.leave();
+    }
+}
+
+impl Notices for SqliteJournal {
+    fn post_notices(&self, change: super::NoteChange, reply: JournalReply<()>) {
+        // No key has this prefix, so nothing is read back.
+        self.notes(
+            change,
+            "~",
+            reply.from_answer(|read: Result<super::NoteList, _>| read.map(drop)),
+        );
+    }
+
+    fn read_notices(&self, range: NoticeRange, reply: JournalReply<super::NoteList>) {
+        self.submit(reply, move |writer, reply| {
+            writer.query(reply, move |connection| log::notices(connection, &range));
+        });
     }
 }
 

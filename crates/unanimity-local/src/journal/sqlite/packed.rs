@@ -157,7 +157,7 @@ unit_enums! {
         Initiated, Preparing, Prepared, Committing, Committed, Aborting, Aborted, Failed
     }
     Decision { Commit, Abort }
-    Contradiction { Final, NeverPrepared, Held, AnsweredByOperator }
+    Contradiction { Final, NeverPrepared, Held, AnsweredByOperator, Repaired }
     Intervention { Retried, Done, Undone, NotDone, Abandoned, Answered, Resolved, Aborted }
     Work { Execute, Compensate }
     OutcomeKind { Committed, Aborted, Unknown, Heuristic, Refused }
@@ -173,12 +173,12 @@ fields! {
     Outcome { kind, state, code, message, operations_completed, operations_failed, failure }
     StoreSummary {
         store, vote, note, prepare_asked_at, voted_at, delivery_asked_at, acknowledged_at, attempts,
-        contradiction
+        contradiction, resolution, lock_wait_us
     }
     StepSummary {
         operation_id, state, attempts, compensation_attempts, result, note, started_at,
         completed_at, compensation_started_at, compensated_at, parked_at, redrives, tracebacks,
-        intervention, failure
+        intervention, failure, lock_wait_us
     }
     StepTraceback { work, attempt, text }
     Operation { id, store, kind, body }
@@ -380,6 +380,7 @@ mod tests {
             redrives: vec!["again".to_owned(), String::new()],
             intervention: Some(Intervention::Undone),
             failure: Some(Box::new(Failure::of_server(Some("45000"), Some(1644), text))),
+            lock_wait_us: 7,
             tracebacks: vec![StepTraceback {
                 work: Work::Compensate,
                 attempt: 1,

@@ -22,6 +22,7 @@ use crate::db::instance::Instances;
 use crate::db::segments::{LogError, SegmentLog};
 use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
+use crate::journal::notices::{NoticeRange, Notices};
 use crate::journal::queue::Listener;
 use crate::journal::runs::{Census, RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::streams::{Projection, Streams};
@@ -29,7 +30,7 @@ use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
-use crate::journal::{NoteChange, NoteList};
+use crate::journal::{NoteChange, NoteList, OwnerState};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::workflow::census::CensusQuery;
@@ -218,6 +219,16 @@ impl Streams for ReadOnlyJournal {
     }
 }
 
+impl Notices for ReadOnlyJournal {
+    fn post_notices(&self, _: NoteChange, reply: JournalReply<()>) {
+        reply.send(Err(self.read_only()));
+    }
+
+    fn read_notices(&self, range: NoticeRange, reply: JournalReply<NoteList>) {
+        reply.send(self.answer(|tables| log::notices(tables, &range)));
+    }
+}
+
 impl Journal for ReadOnlyJournal {
     fn streams(&self) -> Option<&dyn Streams> {
         Some(self)
@@ -288,6 +299,16 @@ impl Journal for ReadOnlyJournal {
 
     fn retention_note(&self, key: String, reply: JournalReply<Option<String>>) {
         reply.send(self.answer(|tables| log::Meta(&key).get(tables)));
+    }
+
+    fn owners(&self, ids: Vec<InstanceId>, reply: JournalReply<Vec<OwnerState>>) {
+        let alive = self.instances.alive();
+        let state = |id| if alive.contains(id) { OwnerState::Alive } else { OwnerState::Dead };
+        reply.send(Ok(ids.iter().map(state).collect()));
+    }
+
+    fn notices(&self) -> Option<&dyn Notices> {
+        Some(self)
     }
 
     fn is_alone(&self) -> bool {

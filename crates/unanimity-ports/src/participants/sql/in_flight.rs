@@ -26,6 +26,13 @@ impl PreparesInFlight {
         Some(PrepareGuard { prepares: self.clone(), id: id.clone(), is_cancelled })
     }
 
+    /// Tells the prepare with this id to stop, if there is one.
+    pub(super) fn signal(&self, id: &CoordinationId) {
+        if let Some(prepare) = lock(&self.0).get(id) {
+            prepare.send_replace(true);
+        }
+    }
+
     /// Cancels the prepare with this id, if there is one. Returns false if it did not finish in
     /// time.
     pub(super) async fn cancel(&self, id: &CoordinationId, patience: Duration) -> bool {

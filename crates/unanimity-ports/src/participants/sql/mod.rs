@@ -329,6 +329,12 @@ impl<S: SqlParticipant> Participant for S {
         });
     }
 
+    fn cancel(&self, id: &CoordinationId, operation: &str) {
+        if operation.is_empty() {
+            self.store().prepares.signal(id);
+        }
+    }
+
     fn list_prepared(&self, reply: StoreReply<Vec<CoordinationId>>) {
         self.store().answer(reply, |store| async move {
             let ids = with_default_timeout(store.list()).await;

@@ -377,6 +377,10 @@ impl Journal for PostgresJournal {
         self.inner.options.is_read_only && !self.inner.options.migrates
     }
 
+    fn notices(&self) -> Option<&dyn super::notices::Notices> {
+        Some(self)
+    }
+
     fn has_notes(&self) -> bool {
         true
     }

@@ -300,24 +300,36 @@ pub(crate) async fn history(
          AND ($4::timestamptz IS NULL OR t.created_at >= $4) \
          AND ($5::timestamptz IS NULL OR t.created_at <= $5) AND {is_open} AND {is_whole} \
          AND ($7::timestamptz IS NULL OR (t.created_at, t.position) < ($7, $8::bigint)) \
+         AND ($9::text IS NULL OR strpos(t.metadata::text, $9) > 0 \
+             OR strpos(t.metadata::text, $10) > 0) \
          AND NOT {is_skipped} ORDER BY t.created_at DESC, t.position DESC LIMIT $6"
     );
-    // Text search filters the rows on the client, so it may need more rows than the limit. Read
-    // them in pages.
-    let page = if filter.texts.is_some() { ROWS_PER_PAGE } else { filter.limit };
+    let [quoted, bare] = filter.metadata_needles().map_or([None, None], |it| it.map(Some));
+    let page = if filter.checks_rows() { ROWS_PER_PAGE } else { filter.limit };
     let page_size = i64::try_from(page).unwrap_or(i64::MAX);
     let (mut found, mut after) = (Vec::new(), (None, 0_i64));
     loop {
         let rows = connection
             .query(
                 &sql,
-                &[&states, &kind, &filter.store, &since, &until, &page_size, &after.0, &after.1],
+                &[
+                    &states,
+                    &kind,
+                    &filter.store,
+                    &since,
+                    &until,
+                    &page_size,
+                    &after.0,
+                    &after.1,
+                    &quoted,
+                    &bare,
+                ],
             )
             .await?;
         let mut matching = Vec::new();
         for row in &rows {
             if found.len() + matching.len() < filter.limit && table::may_match(row, filter)? {
-                matching.push(read(row)?);
+                matching.extend(Some(read(row)?).filter(|it| filter.matches_contents(&it.stored)));
             }
         }
         if filter.only_small {

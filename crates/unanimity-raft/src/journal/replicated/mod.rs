@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 pub use self::arrival::ClusterArrival;
 use self::queue::Inner;
 use super::changes::NewChanges;
+use super::notices::{NoticeRange, Notices};
 use super::runs::Runs;
 use super::sleep::records_to_resume;
 use super::streams::Streams;
@@ -395,6 +396,10 @@ impl Journal for ReplicatedJournal {
         });
     }
 
+    fn notices(&self) -> Option<&dyn Notices> {
+        Some(self)
+    }
+
     /// Always false, because another process may join the cluster at any time.
     fn is_alone(&self) -> bool {
         false
@@ -526,6 +531,27 @@ impl Journal for ReplicatedJournal {
         }
         self.inner.log.journal_closed(&self.cluster, &self.stores);
         join_unless_current(thread);
+    }
+}
+
+impl Notices for ReplicatedJournal {
+    fn post_notices(&self, change: super::NoteChange, reply: JournalReply<()>) {
+        if self.inner.is_shut() {
+            return reply.send(Err(JournalError::Closed));
+        }
+        let command = Command::Notices { put: change.put, delete: change.delete };
+        self.inner.request(vec![command], reply, |_| Ok(()));
+    }
+
+    fn read_notices(&self, range: NoticeRange, reply: JournalReply<super::NoteList>) {
+        let mut found = Vec::new();
+        self.inner.log.read_local(&mut |replica| {
+            let all = replica.notes_between(&range.from, &range.to);
+            let matching = all.filter(|(key, _)| key.ends_with(&range.suffix));
+            let chosen = matching.skip(range.skip as usize).take(range.limit as usize);
+            found.extend(chosen.map(|(key, value)| (key.clone(), value.clone())));
+        });
+        reply.send(Ok(found));
     }
 }
 

@@ -28,13 +28,14 @@ from .markup import Markup, tag, visit
 
 if TYPE_CHECKING:
     from ...._workflows.client.dispatcher_listing import QueueSummary
+    from ...control.deployment import Deployment
 
 WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 """The actions that change no data, and therefore ask for neither a reason nor a name."""
 SELECTED = "run:"
 """Precedes the id of a run in the name of its checkbox."""
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
-_NEVER_ABORTED = (CoordinationType.SAGA_CHOREOGRAPHY, CoordinationType.EVENTUAL_CONSISTENCY)
+_CHOREOGRAPHED = CoordinationType.SAGA_CHOREOGRAPHY
 _BUTTONS = {CANCEL_TOPIC: "Cancel run", RETRY_TOPIC: "Retry run"}
 
 
@@ -313,19 +314,26 @@ def dismiss(id: str) -> Markup:
     return action("Dismiss", explanation, "resolve", id=id, outcome="commit")
 
 
-def for_record(record: CoordinationRecord) -> list[Markup]:
+def for_record(record: CoordinationRecord, source: Deployment) -> list[Markup]:
     """Create the buttons that apply to a coordination in its current state."""
+    if record.completed_at is None and record.coordination_type is _CHOREOGRAPHED:
+        # Its steps are separate coordinations, and only a compensation is ever parked.
+        if not source.reader.dead_letters(None, record.coordination_id):
+            return []
+        explanation = "Records that you undid the parked step manually. The saga then continues."
+        id = record.coordination_id
+        return [action("Done manually", explanation, "resolve", id=id, outcome="abort")]
     if record.completed_at is None and record.state is TransactionState.FAILED:
-        return _resolutions(record)
+        return _resolutions(record, source)
     if record.completed_at is not None or record.decision is not None:
         return []
-    if record.coordination_type in _NEVER_ABORTED:
+    if record.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY:
         return []
     explanation = "Undoes the changes made so far in every store."
     return [action("Abort", explanation, "abort", "risky", id=record.coordination_id)]
 
 
-def _resolutions(record: CoordinationRecord) -> list[Markup]:
+def _resolutions(record: CoordinationRecord, source: Deployment) -> list[Markup]:
     def resolve(outcome: str, words: str, explanation: str, kind: str = "") -> Markup:
         return action(
             words, explanation, "resolve", kind, id=record.coordination_id, outcome=outcome
@@ -354,10 +362,10 @@ def _resolutions(record: CoordinationRecord) -> list[Markup]:
         undone = f"{begin} no store has the change. {end} {states[1]}."
         commit, abort = "Mark as committed", "Mark as aborted"
     buttons = [resolve("commit", commit, done), resolve("abort", abort, undone, "risky")]
-    if record.coordination_type is CoordinationType.TWO_PHASE_COMMIT:
-        asked = ", ".join(it.store for it in record.stores if not it.acknowledged_at)
+    asked = ", ".join(record._rejecting_stores)
+    if asked and source.resender_of(record.coordination_id) is not None:
         explanation = (
-            f"Resends the decision to {asked or 'the store'}, which rejected it. Fix the cause "
+            f"Resends the decision to {asked}, which rejected it. Fix the cause "
             "first. If the retry succeeds, all stores agree and no further action is needed."
         )
         buttons.insert(0, resolve("retry", "Retry", explanation, "first"))

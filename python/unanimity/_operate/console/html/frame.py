@@ -374,6 +374,8 @@ section:not(:has(td :checked)) #selected { display: none; }
 @media (max-width: 42rem) {
   body { font-size: 16px; }
   header { padding: .7rem 1rem 0; }
+  .about { grid-column: 1 / -1; justify-content: space-between; }
+  .place { white-space: normal; overflow-wrap: anywhere; }
   header nav { margin: .5rem -1rem 0; padding: 0 .6rem; }
   main { padding: 1.1rem .8rem 3rem; }
   section { padding: .9rem 1rem; }

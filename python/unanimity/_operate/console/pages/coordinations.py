@@ -23,9 +23,10 @@ from ...._base import arguments
 from ...._base.formatting import count_of
 from ...._base.times import utc_time_or_none
 from ...._base.workflow_names import RUN_KEY
+from ...._engine import FAILURE_KINDS
 from ...._exceptions import InvalidRequest
 from ...._observe.history.export import csv_rows, pages
-from ...._observe.history.records import CoordinationRecord, history_filter
+from ...._observe.history.records import CoordinationRecord, history_filter, request_filter
 from ...._runtime.http_server import Response
 from ...._types import CoordinationType, TransactionState
 from ...._views.data import as_json
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
     from ..router import PageContext
 
 _ROWS = 50
+# The states that are shown for requests that have not begun, and their recorded states.
+_UNSTARTED = {REFUSED: BAD, "waiting": "initiated"}
 # How many coordinations a text search reads per batch.
 _SEARCH_BATCH = 2_000
 _SEARCH_SECONDS = 8.0
@@ -84,6 +87,9 @@ class Search:
     store: str = ""
     since: str = ""
     until: str = ""
+    metadata: str = ""
+    failing_store: str = ""
+    failure_kind: str = ""
 
     def fields(self) -> dict[str, str]:
         """Return the fields of the form."""
@@ -94,8 +100,11 @@ class Search:
         since, until = parse_time("from", self.since), parse_time("until", self.until)
         if since is not None and until is not None and since > until:
             raise InvalidRequest("'From' must not be later than 'Until'")
-        return history_filter(
-            self.state.split(",") if self.state else None,
+        name, has_value, value = self.metadata.partition("=")
+        if self.metadata and not has_value:
+            raise InvalidRequest("'Metadata' must have the form name=value, such as user=7")
+        chosen = history_filter(
+            _UNSTARTED.get(self.state, self.state).split(",") if self.state else None,
             self.type or None,
             self.store or None,
             since,
@@ -104,6 +113,10 @@ class Search:
             outline=outline,
             omits_hops=True,
         )
+        metadata = {name.strip(): value.strip()} if has_value else None
+        failure = self.failing_store or None, self.failure_kind or None
+        chosen = request_filter(chosen, metadata, *failure)
+        return {**chosen, "unstarted": "only"} if self.state in _UNSTARTED else chosen
 
 
 def search_of(query: Mapping[str, str]) -> Search:
@@ -121,7 +134,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
     """List the coordinations that match the query, newest first."""
     search = search_of(context.query)
     query, text = search.fields(), search.text
-    if text and context.reader.describe(text) is not None:
+    if text and (context.reader.describe(text) or context.source.unstarted(text)):
         return one(context, frame, text)
     if (of_call := page_of_call(context, frame, text)) is not None:
         return of_call
@@ -173,7 +186,7 @@ def _form(query: dict[str, str], stores: Sequence[str]) -> Markup:
         options += [
             tag(
                 "option",
-                value if name == "store" else value.replace("_", " ").replace(",", " or "),
+                value if name.endswith("store") else value.replace("_", " ").replace(",", " or "),
                 value=value,
                 selected=query[name] == value,
             )
@@ -187,15 +200,22 @@ def _form(query: dict[str, str], stores: Sequence[str]) -> Markup:
         field = tag("input", type="datetime-local", name=name, value=query[name], step="any")
         return tag("label", words, field)
 
+    def store_field(name: str, words: str) -> Markup:
+        if stores:
+            return choice(name, words, stores)
+        return tag("label", words, tag("input", name=name, value=query[name]))
+
+    metadata = tag("input", name="metadata", value=query["metadata"], placeholder="name=value")
     text = tag("input", type="search", name="q", value=query["q"], autocomplete="off")
     return tag(
         "form",
         tag("label", "ID or text", text, class_="wide"),
-        choice("state", "State", [*(state.value for state in TransactionState), BAD, REFUSED]),
+        choice("state", "State", [*(state.value for state in TransactionState), BAD, *_UNSTARTED]),
         choice("type", "Type", [kind.value for kind in CoordinationType]),
-        choice("store", "Store", stores)
-        if stores
-        else tag("label", "Store", tag("input", name="store", value=query["store"])),
+        store_field("store", "Store"),
+        store_field("failing_store", "Failed in"),
+        choice("failure_kind", "Kind of failure", FAILURE_KINDS),
+        tag("label", "Metadata", metadata),
         moment_field("since", "From (UTC)"),
         moment_field("until", "Until (UTC)"),
         tag("button", "Search"),
@@ -213,8 +233,6 @@ def _search(
 
     A text search continues until the page is full or its time limit expires.
     """
-    if search.state == REFUSED:
-        return [], None, 0
     until, skip = _parse_cursor(context.query.get("from", ""))
     chosen = search.filter(outline=not search.text)
     batch = _SEARCH_BATCH if search.text else _ROWS
@@ -240,8 +258,10 @@ def _search(
 
 
 def _rejections(context: PageContext, search: Search, next_page: str | None) -> list[Rejection]:
-    """Find the rejected requests in this page's time range, which are not in the journal."""
-    if search.state not in ("", REFUSED) or search.type:
+    """Find the timeouts of explicit locks in this page's time range, which no journal has."""
+    if search.state not in ("", REFUSED) or search.failure_kind not in ("", "lock_timeout"):
+        return []
+    if search.type or search.metadata or search.failing_store:
         return []
     until = _parse_cursor(context.query.get("from", ""))[0]
     since = None if next_page is None else _parse_cursor(next_page)[0]
@@ -292,6 +312,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     """Show the details of one coordination."""
     wanted = context.query.get("id", "") if coordination_id is None else coordination_id
     row = context.source.describe(wanted, or_step=False)
+    row = row or context.source.unstarted(wanted)
     if row is None and (refusal := context.refused.find(wanted)) is not None:
         return _rejection_page(frame, refusal)
     if row is None and (of_call := page_of_call(context, frame, wanted)) is not None:
@@ -309,18 +330,22 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     run_id = record.metadata.get(RUN_KEY)
     is_open = record.completed_at is None
     parked = [it.operation_id for it in record.steps if is_open and it.state == "parked"]
+    if is_open and record.coordination_type is CoordinationType.SAGA_CHOREOGRAPHY:
+        parked = [it["operation_id"] for it in context.reader.dead_letters(None, wanted)]
     retries = [redrive(record.coordination_id, it, it) for it in parked[:_RETRY_BUTTONS_MAX]]
     parts: list[object] = [
         tag(
             "p",
-            pill(record.state.value),
-            " started ",
+            pill(record._shown_state),
+            " started "
+            if record.has_begun
+            else " before it started; nothing was changed. Requested ",
             time_ago(record.created_at),
             f", {record.coordination_type.value.replace('_', ' ')}",
             (", in the run ", link_to_run(run_id)) if isinstance(run_id, str) else None,
         ),
         _error_notice(shown),
-        actions([*retries, *for_record(record)]),
+        actions([*retries, *for_record(record, context.source)]),
     ]
     main = shown._traceback if shown.error_message else None
     found = [it for it in shown._view().sections if not (isinstance(it, Code) and it.text == main)]
@@ -329,7 +354,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         _part(part) for part in sorted(found, key=lambda part: isinstance(part, _TEXT_SECTIONS))
     ]
     # Insert it before the timeline, which is long.
-    parts.insert(-1, _input(shown))
+    parts.insert(-1, _input(shown) if record.has_begun else None)
     if record.metadata:
         parts.append(section("Metadata", facts((k, as_json(v)) for k, v in shown.metadata.items())))
     return page(frame, "/coordinations", record.coordination_id, parts, is_live=is_open)
@@ -367,7 +392,7 @@ def _input(record: CoordinationRecord) -> Markup | None:
 def _error_notice(record: CoordinationRecord) -> Markup | None:
     if not record.error_message:
         return None
-    is_bad = record.state is TransactionState.FAILED
+    is_bad = record.state is TransactionState.FAILED or record._shown_state == REFUSED
     message = sentence(in_words(record.error_message))
     if (traceback := record._traceback) is None:
         return notice(message, is_bad=is_bad)
@@ -430,7 +455,10 @@ def _file(text: str, name: str, kind: str) -> Response:
 
 def as_csv(context: PageContext, frame: Frame) -> Response:
     """Return a CSV file with one row per coordination."""
-    records = _downloaded(context, outline=True)
+    try:
+        records = _downloaded(context, outline=True)
+    except InvalidRequest as error:
+        return Response(400, f"{error}\n")
     text = io.StringIO()
     # Spreadsheets recognize a file as UTF-8 only if it starts with a byte order mark.
     text.write("\ufeff")
@@ -443,7 +471,10 @@ def as_csv(context: PageContext, frame: Frame) -> Response:
 
 def as_json_lines(context: PageContext, frame: Frame) -> Response:
     """Return one JSON document per coordination, with all values except credentials."""
-    records = _downloaded(context, outline=False)
+    try:
+        records = _downloaded(context, outline=False)
+    except InvalidRequest as error:
+        return Response(400, f"{error}\n")
     lines = [as_json(record) for record in records[:_ROWS_MAX]]
     if len(records) > _ROWS_MAX:
         lines.append(as_json({"more": _MORE.format(_ROWS_MAX)}))

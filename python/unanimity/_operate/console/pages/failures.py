@@ -62,7 +62,7 @@ class StoreFailures:
     @property
     def is_outage(self) -> bool:
         """Whether the store could not be reached. Its health then tells whether it is back."""
-        return f"store '{self.store}' could not be reached" in (self.last.error_message or "")
+        return self.last.failure is not None and self.last.failure.kind == "outage"
 
     def _share(self) -> str:
         failed, count = sum(self.latest), len(self.latest)
@@ -78,7 +78,7 @@ class StoreFailures:
         """Render the failures, with a pause button if a service is running."""
         since = datetime.now(timezone.utc) - timedelta(minutes=_MINUTES)
         them = url_of(
-            "/coordinations", store=self.store, state=BAD, since=f"{since:%Y-%m-%dT%H:%M}"
+            "/coordinations", failing_store=self.store, state=BAD, since=f"{since:%Y-%m-%dT%H:%M}"
         )
         count = f"{'at least ' if self.is_truncated else ''}{count_of(self.count, 'failure')}"
         buttons = [pause(self.store)] if self.is_alarming and is_running and self.store else []
@@ -144,18 +144,12 @@ def recent_failures(
 def failing_store(record: CoordinationRecord) -> tuple[str | None, str]:
     """Return the store that caused a coordination to fail, and its error message."""
     message = record.error_message or "no error message"
-    for one in record.stores:
-        if one.vote == "ABORT":
-            return one.store, one.note or message
+    store = None if record.failure is None else record.failure.store
+    notes = [it.note for it in record.stores if it.store == store]
     for step, operation in zip(record.steps, record.operations, strict=False):
-        if step.state in ("failed", "parked"):
-            return str(operation["store"]), step.note or message
-    for one in record.stores:
-        if one.vote == "UNKNOWN":
-            return one.store, one.note or message
-    # Otherwise blame a store that was asked to prepare but did not vote.
-    silent = (one for one in record.stores if one.prepare_asked_at and one.voted_at is None)
-    return next((one.store for one in silent), None), message
+        if operation["store"] == store and step.state in ("failed", "parked"):
+            notes.append(step.note)
+    return store, next(filter(None, notes), message)
 
 
 def failures_section(found: list[StoreFailures], *, is_running: bool) -> Markup | None:

@@ -17,6 +17,7 @@ from ...._base.formatting import count_of, enum_value
 from ...._exceptions import LockError
 from ...._observe.history.records import CoordinationRecord
 from ...._runtime.http_server import Response
+from ...._types import TransactionState
 from ..html.actions import actions, for_record, release
 from ..html.frame import Frame, case, notice, page, section
 from ..html.markup import Markup, age, drawing, pill, table, tag, url_of
@@ -124,7 +125,7 @@ class BlockingHolder:
         record = None if row is None else CoordinationRecord.from_engine(row)
         is_open = record is not None and record.completed_at is None
         link = url_of("/coordination", id=self.holder) if row else url_of("/waits", of=self.holder)
-        buttons = for_record(record) if is_open and record else [release(self.holder)]
+        buttons = for_record(record, source) if is_open and record else [release(self.holder)]
         counts = (len(self.waiting), "waiting"), (self.timed_out, "timed out")
         return case(
             f"holds {self.holder}",
@@ -132,6 +133,7 @@ class BlockingHolder:
             [tag("span", f"{count} {what}", class_="pill bad") for count, what in counts if count],
             tag("p", f"Holding {', '.join(self.resources) or 'a lock'} for ", age(self.held_since)),
             tag("p", "Waiting: ", listed(self.waiting), class_="note") if self.waiting else None,
+            tag("p", _why_held(record), class_="note") if is_open and record else None,
             actions(buttons),
         )
 
@@ -139,6 +141,19 @@ class BlockingHolder:
     def is_blocking(self) -> bool:
         """Whether any request is waiting or has timed out."""
         return bool(self.waiting or self.timed_out)
+
+
+def _why_held(record: CoordinationRecord) -> str | None:
+    """Say what a decided coordination is waiting for, since it has no button."""
+    if record.decision is None or record.state is TransactionState.FAILED:
+        return None
+    silent = ", ".join(it.store for it in record.stores if not it.acknowledged_at) or "its stores"
+    if record.decision == "COMMIT":
+        return f"It is committed, and keeps its locks until the change is applied in {silent}."
+    return (
+        f"It is aborted, and keeps its locks until it is rolled back in {silent}. A synchronous "
+        "call that has begun cannot be cancelled."
+    )
 
 
 def describe_blocking(found: Sequence[BlockingHolder]) -> list[str]:

@@ -50,6 +50,7 @@ class OpenWorkView:
 
     def __init__(self, source: Deployment, census: Census) -> None:
         """Read the open coordinations from `source`."""
+        self._source = source
         self.queues = [queue_of(*it) for it in census.loads.items()]
         found = source.open_work(most=_OPEN_MAX, queues=self.queues)
         found = replace(found, stuck=_without_resumed(found, source))
@@ -179,7 +180,7 @@ class OpenWorkView:
         if one.operation_id is not None:
             buttons.append(redrive(one.coordination_id, one.operation_id, one.operation_id))
         if record is not None and one.kind in ("parked", "operator"):
-            buttons += for_record(record)
+            buttons += for_record(record, self._source)
         run_id, kind = self.run_of(one), self.kind_of(one)
         advice = _next_step(one, bool(buttons))
         if one.kind == "dropped":
@@ -203,12 +204,7 @@ class OpenWorkView:
 
 def resumed_stores(services: Iterable[Service]) -> dict[str, datetime]:
     """Return the time at which each store was last resumed."""
-    return {
-        one["resumed"]: utc_time(one["at"])
-        for service in services
-        for one in service.interventions()
-        if "resumed" in one
-    }
+    return {store: utc_time(at) for it in services for store, at in it.resumed().items()}
 
 
 def _without_resumed(found: OpenWork, source: Deployment) -> list[Stuck]:

@@ -1,7 +1,7 @@
 """The page of operator actions: what was done, when, by whom and why.
 
-The journal records actions on coordinations and runs. Running services remember the pauses, resumes
-and lock releases since they started. Invariant: it reads a bounded number of coordinations.
+The journal has a list of actions. The records of the latest coordinations add details, and the
+actions of earlier releases. Invariant: it reads a bounded number of both.
 
 It also covers the manual actions on a workflow run. Each is a message in the run's inbox.
 Invariant: an action is listed as soon as it is recorded, even if no process has handled it yet.
@@ -13,11 +13,15 @@ import json
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
-from ...._base.workflow_names import call_in
-from ...._observe.history.operators import Intervention, intervention_of, interventions_in, unsigned
+from ...._observe.history.operators import (
+    SENT_BY_OPERATOR,
+    Intervention,
+    intervention_of,
+    interventions_in,
+    unsigned,
+)
 from ...._observe.history.records import CoordinationRecord, history_filter
 from ...._runtime.http_server import Response
-from ...control.deployment import SENT_BY_OPERATOR
 from ..html.frame import Frame, page
 from ..html.markup import link_to_run, table, tag, time_ago
 from .open_work import link_to
@@ -30,28 +34,36 @@ _READ = 1_000
 # Actions on a run are in its inbox, which takes a read for each run.
 _RUNS_READ = 100
 _ROWS = 200
-_ABOUT = (
-    f"This page covers the latest {_READ:,} coordinations, including up to {_RUNS_READ} workflow "
-    "runs. The page of a run lists all actions on it. Actions on stores, locks, queues, "
-    "schedules and drafts, and reruns, are listed only since the service last started. The page "
-    "of a draft has the reason for its decision. The service's log has the full record."
-)
+_ABOUT = f"The latest {_ROWS} actions. The reason for a decision about a draft is on its page."
 _NEVER = datetime.min.replace(tzinfo=timezone.utc)
 
 
 def operators(context: PageContext, frame: Frame) -> Response:
     """List the operator actions, newest first."""
-    found: list[tuple[Intervention, Markup | str]] = []
-    for service in context.source.services().values():
-        found += [(intervention_of(row), "") for row in service.interventions()]
     chosen = history_filter(None, None, None, None, _READ, outline=True)
     records = [CoordinationRecord.from_engine(row) for row in context.reader.history(chosen)]
+    detailed: list[tuple[Intervention, str, Markup]] = []
     for record in records:
         if record._run is None:
-            found += [(one, link_to(record.coordination_id)) for one in interventions_in(record)]
-    for run in _runs(context, records):
-        of_run = interventions_in_run(run, context.reader.read_inbox(run.coordination_id))
-        found += [(one, link_to_run(run.coordination_id)) for one in of_run]
+            id = record.saga_id or record.coordination_id
+            detailed += [(one, id, link_to(id)) for one in interventions_in(record)]
+    for run in [record for record in records if record._run is not None][:_RUNS_READ]:
+        id = run.coordination_id
+        of_run = interventions_in_run(run, context.reader.read_inbox(id))
+        detailed += [(one, id, link_to_run(id)) for one in of_run]
+    sagas = {it.coordination_id: it.saga_id for it in records}
+    found: list[tuple[Intervention, Markup | str]] = []
+    for row in context.reader.actions(_ROWS):
+        one, id = intervention_of(row), sagas.get(row["id"]) or row["id"]
+        whole = id and id.partition("//")[0]
+        # The record describes the same action more precisely, but may lack its time.
+        same = next((it for it in detailed if (it[1], it[0].why) == (whole, one.why)), None)
+        if same is not None:
+            detailed.remove(same)
+            found.append((one._replace(did=same[0].did), same[2]))
+        elif id is not None or not (one.why and any(it[0].why == one.why for it in detailed)):
+            found.append((one, "" if id is None else link_to(id)))
+    found += [(one, link) for one, _, link in detailed]
     found.sort(key=lambda pair: pair[0].at or _NEVER, reverse=True)
     rows = [(time_ago(one.at), one.who, one.did, one.why, link) for one, link in found[:_ROWS]]
     headers = ("time", "operator", "action", "reason", "coordination")
@@ -59,15 +71,6 @@ def operators(context: PageContext, frame: Frame) -> Response:
     return page(
         frame, "/operators", "Operators", tag("section", content), tag("p", _ABOUT, class_="note")
     )
-
-
-def _runs(context: PageContext, latest: list[CoordinationRecord]) -> list[CoordinationRecord]:
-    """Return the latest runs, and any older ones that this console has recently acted on."""
-    runs = [record for record in latest if record._run is not None][:_RUNS_READ]
-    of_steps = (call[0] for call in map(call_in, context.changed) if call is not None)
-    others = {*context.changed, *of_steps} - {run.coordination_id for run in runs}
-    rows = map(context.reader.describe, others)
-    return runs + [CoordinationRecord.from_engine(row) for row in rows if row and "run" in row]
 
 
 def interventions_in_run(run: CoordinationRecord, records: str | None) -> list[Intervention]:

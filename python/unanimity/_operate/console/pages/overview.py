@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ...._base.formatting import count_of, duration
 from ...._base.times import utc_time
@@ -21,7 +21,7 @@ from ...._exceptions import LockError
 from ...._observe import health
 from ...._observe.alert_rules import AlertRules, Reading
 from ...._observe.history.census import RUN_STATES, Census
-from ...._observe.history.latency import Latency
+from ...._observe.history.latency import Latency, lock_timeouts
 from ...._observe.history.records import CoordinationRecord, history_filter
 from ...._runtime.http_server import Response
 from ...._views.model import State, Table
@@ -53,6 +53,7 @@ _OVERVIEW_SAMPLE = 200
 _NAMES_MAX = 3
 # After this many failures in a row, all is not well, whatever has caused them.
 _IN_A_ROW = 3
+_REFUSED_AGE = timedelta(minutes=1)
 _FAILURES_MAX = 1_000
 _HOURS = 24
 _CAUSES_MAX = 8
@@ -101,15 +102,18 @@ def coordination_table(
 
 def _link_and_state(record: CoordinationRecord, alive: Collection[str]) -> tuple[Markup, Markup]:
     if record._run is None:
-        return link_to(record.coordination_id), pill(record.state.value)
+        return link_to(record.coordination_id), pill(record._shown_state)
     return link_to_run(record.coordination_id), pill(summary_of(record._run, alive).state)
 
 
 def _recent(
     context: PageContext, limit: int, states: Sequence[str] | None
 ) -> list[CoordinationRecord]:
-    chosen = history_filter(states, None, None, None, limit, outline=True, omits_hops=True)
-    return [CoordinationRecord.from_engine(row) for row in context.reader.history(chosen)]
+    return [*map(CoordinationRecord.from_engine, context.reader.history(_latest(limit, states)))]
+
+
+def _latest(limit: int, states: Sequence[str] | None) -> dict[str, Any]:
+    return history_filter(states, None, None, None, limit, outline=True, omits_hops=True)
 
 
 def overview(context: PageContext, frame: Frame) -> Response:
@@ -137,7 +141,8 @@ def overview(context: PageContext, frame: Frame) -> Response:
         alerts = {health.TITLE: str(error), **alerts}
     locks = [one for one in holders if one.is_blocking or one.holder not in open_work.records]
     reported = {*unavailable, *(name for one in locks for name in one.resources)}
-    stuck, waiting = open_work.stuck, sum(len(one.waiting) for one in locks)
+    stuck = [one for one in open_work.stuck if open_work.run_of(one) is None]
+    waiting = sum(len(one.waiting) for one in locks)
     figures = tag(
         "div",
         _figure(open_work.shown(len(running)), "running"),
@@ -183,15 +188,26 @@ def overview(context: PageContext, frame: Frame) -> Response:
     ended = [it.state.value for it in _without_runs(sample) if it.completed_at][:_IN_A_ROW]
     if not title and failures and len(ended) == _IN_A_ROW and "committed" not in ended:
         title = "The latest coordinations failed"
+    if not title and _are_all_refused(context, sample):
+        title = "The latest requests were refused"
     # Each part keeps its position, so that a refresh does not disturb an open form.
     content = [tag("div", it, data_id=index, class_="part") for index, it in enumerate(parts)]
     return page(frame, "/", title or failed_runs.headline_without_problems(), content)
 
 
+def _are_all_refused(context: PageContext, sample: Sequence[CoordinationRecord]) -> bool:
+    """Whether several requests were refused in the last minute, and none has begun since."""
+    since = max([datetime.now(timezone.utc) - _REFUSED_AGE, *(it.created_at for it in sample[:1])])
+    chosen = history_filter(_FINISHED, None, None, since, _IN_A_ROW, outline=True)
+    return len(context.reader.history({**chosen, "unstarted": "only"})) == _IN_A_ROW
+
+
 def _headline(alerts: list[str], problems: list[str]) -> str:
-    if len(alerts) < 2:
-        return ": ".join(", ".join(it) for it in (alerts, problems) if it)
-    *first, last = f"{len(alerts)} alerts are firing", *problems
+    if not (alerts and problems) and len(alerts) < 2:
+        return ", ".join(alerts or problems)
+    # An alert need not be the cause of the other problems.
+    firing = f"{len(alerts)} alerts are firing" if len(alerts) > 1 else "1 alert is firing"
+    *first, last = firing, *problems
     return f"{', '.join(first)}, and {last}" if first else last
 
 
@@ -309,10 +325,13 @@ def _causes(open_work: OpenWorkView, kind: str, cause: str) -> Markup | None:
 def speed(context: PageContext, frame: Frame) -> Response:
     """Show throughput and latency."""
     sample = _recent(context, _SAMPLE, _FINISHED)
-    latency = Latency(_without_runs(sample))
-    (found,) = latency._view().sections
-    assert isinstance(found, Table)
-    lengths = table(found.columns, found.rows, "No coordinations have finished yet.")
+    rows = context.reader.history(lock_timeouts(_latest(_SAMPLE, _FINISHED), sample))
+    latency = Latency([*_without_runs(sample), *map(CoordinationRecord.from_engine, rows)])
+    lengths, calls = (
+        table(it.columns, it.rows, "No coordinations have finished yet.")
+        for it in latency._view().sections
+        if isinstance(it, Table)
+    )
     about = f"The last {count_of(latency.coordinations, 'coordination')} that finished."
     if latency.coordinations < len(sample):
         about += " Workflow runs are not included."
@@ -327,6 +346,7 @@ def speed(context: PageContext, frame: Frame) -> Response:
             ),
         ),
         section("Latency", lengths, note=tag("span", about, class_="note")),
+        section("By store", calls) if latency.stores else None,
     )
 
 

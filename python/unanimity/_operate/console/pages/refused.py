@@ -1,7 +1,7 @@
 """Requests that never started, because they were rejected or timed out waiting for a lock.
 
-They are not in the journal; running services remember the most recent ones. Invariant: each cause
-is shown only once, with its lock or store if possible, and otherwise in a separate section.
+The journal lists them. Running services count them by cause, and remember the timeouts of explicit
+locks. Invariant: each cause is shown only once, with its lock or store if it has one.
 """
 
 from __future__ import annotations
@@ -94,11 +94,13 @@ class RecentRejections:
     def __init__(self, services: Iterable[Service]) -> None:
         """Query the services."""
         reports = [service.refusals() for service in services]
+        rows = (row for one in reports for row in one["latest"] if not row.get("is_request"))
         self.latest = sorted(
-            (Rejection.from_service(row) for one in reports for row in one["latest"]),
+            map(Rejection.from_service, rows),
             key=lambda refusal: refusal.at,
             reverse=True,
         )
+        """The timeouts of explicit locks."""
         causes: dict[str, RejectionCause] = {}
         for row in (row for one in reports for row in one["causes"]):
             last, count = Rejection.from_service(row), row["count"]

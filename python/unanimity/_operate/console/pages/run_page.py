@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from ...._base.workflow_names import call_in, is_dispatcher
-from ...._engine import CANCEL_TOPIC, RunHistory
+from ...._coordination.dropped_work import items_in
+from ...._engine import CANCEL_TOPIC, DROPPED_ID, RunHistory
 from ...._observe.history.operators import unsigned
 from ...._observe.history.records import CoordinationRecord
 from ...._runtime.http_server import Response
@@ -22,6 +23,7 @@ from ..html.actions import (
     abort_run,
     actions,
     cancel_run,
+    dismiss,
     plan_rerun,
     redrive,
     resolve_step,
@@ -55,6 +57,7 @@ _ROWS = 200
 _PARKED_MAX = 20
 _VALUE_CHARACTERS_MAX = 2_000
 _STREAM_ROWS = 20
+_DROPPED = ("skipped", "unread")
 _FAILURES = {
     "failed": "The run has failed",
     "parked": "The run is parked",
@@ -94,7 +97,10 @@ def _described(context: PageContext, record: CoordinationRecord) -> WorkflowDesc
 
 
 def page_of_call(context: PageContext, frame: Frame, id: str) -> Response | None:
-    """Show the run that has a step with this id. Returns None if there is no such step."""
+    """Show the run that has a step or dropped work with this id, or else return None."""
+    run_id, _, part = id.rpartition("//")
+    if part in _DROPPED and (record := _record_of_run(context, run_id)) is not None:
+        return page_of_run(context, frame, record)
     call = call_in(id)
     record = None if call is None else _record_of_run(context, call[0])
     if record is None:
@@ -164,6 +170,7 @@ def _page(
         "steps": steps_section(run, context.query.get("from", ""), _ROWS),
         "values": _values(run),
         "streams": _streams(run),
+        "dropped": _dropped(context, run),
         "messages": _messages(run, records),
         "operators": _interventions(record, records),
         "facts": _facts(record, run),
@@ -246,6 +253,16 @@ def _note(words: str, is_shown: bool) -> Markup | None:
     return tag("span", words, class_="note") if is_shown else None
 
 
+def _dropped(context: PageContext, run: WorkflowDescription) -> Markup | None:
+    items = items_in(context.reader.read_run(DROPPED_ID)) if run.messages else []
+    cases = [
+        case(it.id, sentence(it.why), time_ago(it.at), actions([dismiss(it.id)]))
+        for it in items
+        if it.id.rpartition("//")[0] == run.id
+    ]
+    return section("Dropped messages", cases) if cases else None
+
+
 def _messages(run: WorkflowDescription, records: str | None) -> Markup | None:
     if not run.messages:
         return None
@@ -256,7 +273,8 @@ def _messages(run: WorkflowDescription, records: str | None) -> Markup | None:
         value = "" if found is None else as_json(masked(found[2]))
         if found is not None and message.topic == CANCEL_TOPIC:
             value = unsigned(found[2])
-        state = "delivered" if message.is_delivered else "not delivered"
+        # The function may still skip a message, or never read it.
+        state = "reached the run" if message.is_delivered else "not delivered"
         rows.append((message.topic, message.sent_at, state, _cut(value)))
     note = _note(f"the last {_ROWS} of {len(run.messages)}", len(run.messages) > _ROWS)
     return section("Messages", table(("topic", "sent", "state", "value"), rows, ""), note=note)

@@ -33,7 +33,7 @@ async def begin(folder: Path, ending: str) -> None:
     tasks = [asyncio.create_task(service.coordinate_transaction(request(n))) for n in NAMES]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     # A coordination without a begin record would not be found in the journal.
-    began = [row.coordination_id for row in await service.history(limit=1000)]
+    began = [row.coordination_id for row in await service.history(limit=1000) if row.has_begun]
     sys.stdout.write(json.dumps(began))
     sys.stdout.flush()
     if ending.startswith("signal "):

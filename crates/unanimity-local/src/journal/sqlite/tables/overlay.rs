@@ -72,6 +72,9 @@ impl Overlay {
             } else {
                 table::read(connection, row)?
             };
+            if !filter.matches_contents(&stored) {
+                continue;
+            }
             while let Some(later) = ahead.next_if(|later| later.created_at >= stored.created_at) {
                 found.push(later);
             }

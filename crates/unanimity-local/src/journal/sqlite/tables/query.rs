@@ -89,8 +89,7 @@ pub(crate) fn history_query(filter: &HistoryFilter, has_sleepers: bool) -> (Stri
         ));
         parameters.extend(values);
     }
-    // Text search filters the rows afterwards, so it may need more rows than the limit.
-    let limit = if filter.texts.is_some() { usize::MAX } else { filter.limit };
+    let limit = if filter.checks_rows() { usize::MAX } else { filter.limit };
     parameters.push(SqlValue::Integer(i64::try_from(limit).unwrap_or(i64::MAX)));
     let selects = selects.join(" UNION ALL ");
     (format!("{selects} ORDER BY created_at DESC, row DESC LIMIT ?"), parameters)
@@ -123,6 +122,10 @@ fn conditions(filter: &HistoryFilter, state: Option<TransactionState>) -> (Strin
         conditions.push("completed_at IS NULL".to_owned());
     } else if !filter.tombstones {
         conditions.push(format!("coordination_id NOT GLOB '{TOMBSTONE_PREFIX}*'"));
+    }
+    if let Some(needles) = filter.metadata_needles() {
+        conditions.push("(instr(metadata, ?) OR instr(metadata, ?))".to_owned());
+        parameters.extend(needles.map(SqlValue::Text));
     }
     if filter.omits_hops {
         conditions.push(format!("NOT {IS_HOP}"));

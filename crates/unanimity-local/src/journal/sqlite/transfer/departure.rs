@@ -368,7 +368,8 @@ impl Departure {
         let read = || {
             let last = event_table::last_position(&self.connection)?;
             let mut notes = log::notes(&self.connection, Notes::PREFIX)?;
-            for prefix in [LostCommits::PREFIX, "known ", UNSTATED_AGE_KEY] {
+            let actions = crate::journal::notices::Topic::Action.prefix();
+            for prefix in [LostCommits::PREFIX, "known ", UNSTATED_AGE_KEY, actions] {
                 notes.extend(log::notes(&self.connection, prefix)?);
             }
             Ok(FinalRows {

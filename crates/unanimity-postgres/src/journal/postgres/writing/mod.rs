@@ -2,6 +2,7 @@
 
 pub(super) mod batch;
 pub(super) mod events;
+mod notices;
 pub(super) mod queue;
 pub(super) mod rewind;
 pub(super) mod silence;
