@@ -288,9 +288,9 @@ def demonstrate(work: Path, nodes: list[str], keep: bool) -> None:
             (work / "cache" / "ada").touch()
             send(process, "remember", name)
             status = response_of(process)
-            found = [store for store in ("vectors", "audit") if (work / store / name).exists()]
+            stores = [store for store in ("vectors", "audit") if (work / store / name).exists()]
             cache = "kept" if (work / "cache" / "ada").exists() else "invalidated"
-            print(f"remember {name}: HTTP {status}; in {found}; cache {cache}")
+            print(f"remember {name}: HTTP {status}; in {stores}; cache {cache}")
         victim = processes.pop(wait_until(leader, "a leader"))
         commit_halfway(work, victim, "failover")
         victim.kill()

@@ -275,3 +275,20 @@ async def test_the_engine_names_its_own_failures():
                 request_of("2pc", {"store": "x"}, id="u")
             )
             assert raised_by(unknown).failure == Failure("invalid", False)
+
+
+async def test_erase_removes_the_reason_of_a_veto(start):
+    class Naming(Quota):
+        def work(self, kind):
+            raise Permanent("person-17 is over quota")
+
+    async with AsyncExitStack() as stack:
+        service = await start(stack, a=Naming("a"))
+        result = await service.coordinate_transaction(
+            request_of("2pc", {"store": "a", "type": "ok"})
+        )
+        assert "person-17" in result.failure.reason
+        await service.wait_for("r", 20)
+        await service.erase("person-17", confirmed=["journal/r"])
+        left = [await service.get_coordination_status("r"), *await service.history()]
+        assert "person-17" not in repr([(it.failure, it) for it in left if it is not None])
