@@ -567,7 +567,7 @@ def test_on_a_full_disk_the_service_is_not_ready_and_can_be_looked_at() -> None:
             status, why = await ready()
             assert status == 503 and "cannot write to the journal" in why and "space" in why
             # The latest ones are in the log only.
-            latest, *_ = await service.history()
+            latest = next(it for it in await service.history() if it.has_begun)
             assert latest.coordination_id == f"order-{number - 1}"
             mine = {"Authorization": f"Bearer {TOKEN}"}
             page = await asyncio.to_thread(lambda: get(f"{url}/coordinations", **mine))
