@@ -113,7 +113,8 @@ fn events_are_counted_by_their_kind() {
     assert_eq!(count(&tally, &metrics::STARTED, &["event_sourcing"]), Some(1));
     assert_eq!(count(&tally, &metrics::STARTED, &["two_phase_commit"]), Some(0));
     assert_eq!(count(&tally, &metrics::DURATION, &[]), Some(3));
-    assert_eq!(count(&tally, &metrics::ABORTED, &["transaction.aborted.vote"]), Some(1));
+    let labels = ["transaction.aborted.vote", "unrecorded"];
+    assert_eq!(count(&tally, &metrics::ABORTED, &labels), Some(1));
     assert_eq!(count(&tally, &metrics::FAILED, &[]), Some(1));
     assert_eq!(count(&tally, &metrics::RUNS_STARTED, &[]), Some(0));
     assert_eq!(count(&tally, &metrics::RUNS_FINISHED, &["completed"]), Some(0));

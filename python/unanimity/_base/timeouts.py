@@ -10,6 +10,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Iterator
 from inspect import isawaitable
+from itertools import accumulate, repeat
 from typing import Any, TypeVar
 
 from .log import logger
@@ -19,11 +20,10 @@ _Result = TypeVar("_Result")
 
 
 def delays(first_seconds: float, longest_seconds: float) -> Iterator[float]:
-    """Yield delays that double up to a limit, without end."""
-    seconds = first_seconds
-    while True:
-        yield seconds
-        seconds = min(2 * seconds, longest_seconds)
+    """Return delays that double up to a limit, without end."""
+    # Not a generator, whose finalizer would swallow a KeyboardInterrupt.
+    limits = repeat(longest_seconds)
+    return accumulate(limits, lambda last, limit: min(2 * last, limit), initial=first_seconds)
 
 
 async def with_timeout(work: Awaitable[_Result], seconds: float | None) -> _Result:

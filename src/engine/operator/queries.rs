@@ -78,8 +78,9 @@ pub(crate) fn find_results(
     let whole = Arc::clone(journal);
     let complete = reply.after(move |mut found: Vec<StoredCoordination>, reply| {
         let partial = found.extract_if(.., |it| {
-            let has_results =
-                it.state == TransactionState::Committed && it.request.returns_results();
+            // Without its metadata, a run looks like a saga.
+            let is_saga = it.run.is_none() && it.request.returns_results();
+            let has_results = is_saga && it.state == TransactionState::Committed;
             has_results || it.request.metadata.get(AFTER_COMMIT_KEY).is_some()
         });
         let partial: Vec<_> = partial.map(|it| it.request.id.clone()).collect();
