@@ -198,6 +198,7 @@ impl Acquisition {
         own_watch: &mut Option<Watch>,
         progress: &watch::Sender<Progress>,
     ) -> Result<usize, AttemptError> {
+        self.shared.await_restored(session, self.requests[0].is_protected).await?;
         let Attempt { nodes, watches, checks, in_flight } = attempt;
         let may_wait = self.timeout != Some(Duration::ZERO);
         let node = &nodes[first];

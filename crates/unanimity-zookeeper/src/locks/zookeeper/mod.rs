@@ -5,6 +5,7 @@
 //! `batch` creates its `lock_node`s, and `grant` waits for one that is blocked. `containers` has
 //! their parents. `shared` has the nodes of this process's locks, and handles their release and
 //! loss; `orphans` handles those of dead processes, and `presence` finds silent ones.
+//! `restoring` replaces the locks that the ensemble has lost with its data.
 //! `session_manager` opens each `session` of the `session_pool` and detects when it ends, and
 //! `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
 //! `detector` searches them for deadlocks. The driver's lock recipe is not used, because it leaks
@@ -27,6 +28,7 @@ mod orphans;
 mod path;
 mod presence;
 mod queue;
+mod restoring;
 mod session;
 mod session_manager;
 mod session_pool;
@@ -64,7 +66,8 @@ use super::client::{NO_WAIT, Wire};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownGuard, ShutdownSignal};
 use super::{
-    Acquired, LockListener, LockManager, LockReply, LockRequest, Owner, Terms, WaitForGraph, WaitId,
+    Acquired, LockListener, LockManager, LockReply, LockRequest, OpenLock, Owner, Terms,
+    WaitForGraph, WaitId,
 };
 
 /// The timeout for lock queries.
@@ -241,6 +244,19 @@ impl SharedManager {
         wait
     }
 
+    /// Deletes a lock's ephemeral node, and keeps its companion.
+    fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
+        let held = shared::take(&mut self.state(), lock_id, requester);
+        let Some(held) = held else { return };
+        self.remember_paths(requester, held.companion.iter().cloned().collect());
+        // If the deletion fails, the audit removes the node, whose tag it no longer knows.
+        self.state().wire.tags.remove(&held.tag);
+        self.handle.spawn_boxed(async move {
+            let session = &held.room.session;
+            let _ = session.until_ended(session.delete(&held.path)).await;
+        });
+    }
+
     fn release_many(
         self: &Arc<Self>,
         requester: &RequesterId,
@@ -382,15 +398,11 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
-        let held = shared::take(&mut self.shared.state(), lock_id, requester);
-        let Some(held) = held else { return };
-        self.shared.remember_paths(requester, held.companion.iter().cloned().collect());
-        // If the deletion fails, the audit removes the node, whose tag it no longer knows.
-        self.shared.state().wire.tags.remove(&held.tag);
-        self.shared.handle.spawn_boxed(async move {
-            let session = &held.room.session;
-            let _ = session.until_ended(session.delete(&held.path)).await;
-        });
+        self.shared.leave_behind(lock_id, requester);
+    }
+
+    fn restore(&self, held: Vec<OpenLock>) {
+        self.shared.restore(held);
     }
 
     fn orphans_on_request(&self) -> bool {

@@ -310,7 +310,13 @@ pub(super) fn describe(error: &Error) -> String {
              password, or choose a different lock_root_path"
                 .to_owned()
         }
-        Error::AuthFailed => "authentication failed; check the user name and password".to_owned(),
+        // The server accepts any user name and password, and checks them only against nodes.
+        Error::AuthFailed => {
+            "the server requires another way to authenticate, such as SASL, which unanimity does \
+             not support; turn off its sessionRequireClientSASLAuth, or add digest to its \
+             enforce.auth.schemes and pass a user name and password"
+                .to_owned()
+        }
         Error::Unimplemented => {
             "the server is too old; ZooKeeper 3.6 or later is required".to_owned()
         }

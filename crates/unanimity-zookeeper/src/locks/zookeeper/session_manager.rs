@@ -13,10 +13,13 @@
 //! exactly once, after the session has stopped granting locks. A single task suspends and resumes
 //! it.
 
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -43,6 +46,11 @@ const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(50), Duration::f
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const DEFAULT_PORT: u16 = 2181;
 const NO_RESPONSE: &str = "the server did not respond in time";
+const TURNED_AWAY: &str = "the server closes each new connection before it reads a \
+    request, as it does when this machine has reached its maxClientCnxns (60 by default), and as a \
+    proxy without a server does; raise that setting, or run fewer processes on this machine";
+/// How long a server has to close a connection on which nothing is sent.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// After an audit, the next one is delayed by this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
@@ -181,9 +189,12 @@ impl SessionManager {
     async fn open(&self) -> Result<Session, ConnectionState> {
         let connect_timeout = CONNECT_TIMEOUT.min(self.server.options.session_timeout * 2 / 5);
         let Some(servers) = &self.server.secure else {
-            let opened = self.open_session(None, connect_timeout).await;
-            return opened
-                .map_err(|error| ConnectionState::Connecting { last_error: describe(&error) });
+            let last_error = match self.open_session(None, connect_timeout).await {
+                Ok(session) => return Ok(session),
+                Err(Error::NoHosts) if self.is_turned_away().await => TURNED_AWAY.to_owned(),
+                Err(error) => describe(&error),
+            };
+            return Err(ConnectionState::Connecting { last_error });
         };
         // The tunnel must report its error before the driver times out.
         let start = || Tunnel::start(servers.clone(), connect_timeout * 3 / 4);
@@ -241,6 +252,23 @@ impl SessionManager {
         }
         let number = SESSION_NUMBERS.fetch_add(1, Ordering::Relaxed);
         Ok(Session::new(client, number, sent))
+    }
+
+    /// Whether a server accepts a connection only to close it, which the driver does not report.
+    async fn is_turned_away(&self) -> bool {
+        let closes = async |host: &str| {
+            let has_port = host.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
+            let address = if has_port { host.to_owned() } else { format!("{host}:{DEFAULT_PORT}") };
+            match TcpStream::connect(address).await {
+                Ok(stream) => matches!(stream.peek(&mut [0]).await, Ok(0) | Err(_)),
+                Err(error) => matches!(error.kind(), ConnectionReset | BrokenPipe),
+            }
+        };
+        let mut probes = Vec::new();
+        for host in self.server.hosts.split(',') {
+            probes.push(timeout(PROBE_TIMEOUT, closes(host)));
+        }
+        join_all(probes).await.contains(&Ok(true))
     }
 
     /// Called for each new connection of the driver.

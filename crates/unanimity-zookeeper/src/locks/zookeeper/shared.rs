@@ -32,6 +32,7 @@ use super::lock_node::{AttemptError, LockNode, unless_transient};
 use super::node_data::{Details, Owner};
 use super::options::Server;
 use super::orphans::Orphans;
+use super::restoring::Restoring;
 use super::session::{Room, Session, describe};
 use super::session_manager::SessionManager;
 use super::session_pool::SessionPool;
@@ -49,6 +50,7 @@ pub(super) struct SharedManager {
     pub(super) owner: Option<Arc<Owner>>,
     tags: AtomicU64,
     pub(super) orphans: Orphans,
+    pub(super) restoring: Restoring,
     pub(super) in_flight: InFlight,
     has_detector: AtomicBool,
     has_timer: AtomicBool,
@@ -86,6 +88,7 @@ impl SharedManager {
                 owner: Owner::this(),
                 tags: AtomicU64::new(0),
                 orphans: Orphans::default(),
+                restoring: Restoring::default(),
                 in_flight: InFlight::default(),
                 has_detector: AtomicBool::new(false),
                 has_timer: AtomicBool::new(false),
@@ -104,17 +107,31 @@ impl SharedManager {
 
     /// Identifies the lock root once per session, because the ensemble may have lost its data.
     pub(super) async fn read_token_space(&self, session: &Session) -> Result<(), AttemptError> {
-        while lock(&self.token_space).as_ref().is_none_or(|it| it.session < session.number) {
-            match session.client.check_stat(&self.sessions.server.root).await {
-                Ok(Some(root)) => {
-                    let name = format!("zookeeper-{:x}-{:x}", root.czxid, root.ctime).into();
-                    *lock(&self.token_space) = Some(TokenSpace { session: session.number, name });
-                }
-                Ok(None) => return Err(AttemptError::Retry),
-                Err(error) => unless_transient(error)?,
+        if lock(&self.token_space).as_ref().is_none_or(|it| it.session < session.number) {
+            let name = self.read_root(session).await?.ok_or(AttemptError::Retry)?;
+            let mut space = lock(&self.token_space);
+            if space.as_ref().is_none_or(|it| it.session < session.number) {
+                *space = Some(TokenSpace { session: session.number, name });
             }
         }
         Ok(())
+    }
+
+    /// The identity of the lock root, if it exists.
+    pub(super) async fn read_root(
+        &self,
+        session: &Session,
+    ) -> Result<Option<Arc<str>>, AttemptError> {
+        loop {
+            match session.client.check_stat(&self.sessions.server.root).await {
+                Ok(root) => {
+                    return Ok(
+                        root.map(|it| format!("zookeeper-{:x}-{:x}", it.czxid, it.ctime).into())
+                    );
+                }
+                Err(error) => unless_transient(error)?,
+            }
+        }
     }
 
     pub(super) fn next_tag(&self, owner: Option<LockOwner>) -> String {

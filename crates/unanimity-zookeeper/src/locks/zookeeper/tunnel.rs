@@ -225,7 +225,10 @@ impl Forwarder {
                 "; the server may not be ready, or may require a different client certificate \
                  (tls_cert)"
             }
-            Mismatch::Protocol => "; check that this is the TLS port (secureClientPort in zoo.cfg)",
+            Mismatch::Protocol => {
+                "; check that this is the TLS port (secureClientPort in zoo.cfg), and that this \
+                 machine has not reached the server's maxClientCnxns"
+            }
         }
     }
 }
