@@ -218,3 +218,13 @@ async def test_a_read_waits_only_once_for_a_new_connection(postgres, make_servic
                 message = str(caught.value)
             assert time.monotonic() - began < SECONDS_MAX
             network.heal()
+
+
+async def test_data_may_wait_behind_a_slow_statement(postgres, make_service):
+    dsn = postgres.database_with("CREATE TABLE documents (body text)")
+    store = PostgresStore(f"{dsn}?tcp_user_timeout=1000", "shop")
+    async with make_service({"shop": store}) as service:
+        async with service.transaction() as tx:
+            tx.on(store).execute("INSERT INTO documents SELECT 'first' FROM pg_sleep(4)")
+            tx.on(store).execute("INSERT INTO documents VALUES ($1)", ["x" * 8_000_000])
+        assert len(await store.fetch("SELECT FROM documents")) == 2

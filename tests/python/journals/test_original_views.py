@@ -15,7 +15,14 @@ import suite
 from operating.cli_journals import run_forked
 from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
-from unanimity import CoordinationService, LockType, MemoryStore, PostgresLockManager, durable
+from unanimity import (
+    CoordinationService,
+    LockType,
+    MemoryStore,
+    PostgresLockManager,
+    UnanimityError,
+    durable,
+)
 from waiting import until
 
 DDL = (suite.ROOT / "tests/python/support/samples/original-tables.sql").read_text("utf-8")
@@ -117,3 +124,14 @@ def test_an_unsuitable_schema_is_rejected_and_nothing_is_created(
         assert done.returncode != 0
         assert message in done.stderr
     assert database.execute(count).fetchall() == before
+
+
+async def test_an_original_table_with_another_index_is_not_replaced(postgres: Any) -> None:
+    dsn = postgres.dsn(postgres.create_database())
+    with psycopg.connect(dsn, autocommit=True) as database:
+        database.execute(f"{DDL}; CREATE INDEX by_term ON consensus_log (term_number)")
+        with pytest.raises(UnanimityError, match="'consensus_log' that unanimity did not create"):
+            await CoordinationService({}, journal=dsn).start()
+        database.execute("DROP INDEX by_term")
+    async with CoordinationService({}, journal=dsn):
+        pass

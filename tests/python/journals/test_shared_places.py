@@ -193,9 +193,13 @@ async def test_a_store_that_was_emptied_gets_a_new_identity(postgres, redis):
             await until(records_the_identity)
 
 
-async def test_tables_in_a_later_schema_of_the_search_path_cause_a_warning(schemas, caplog):
+async def test_a_journal_in_a_later_schema_of_the_search_path_is_rejected(schemas):
     public, north = schemas[1]
-    for dsn in (public, north + ",public"):
+    async with CoordinationService({}, journal=public):
+        pass
+    problem = "in the schema public, although the search_path starts with north"
+    with pytest.raises(UnanimityError, match=problem):
+        await CoordinationService({}, journal=north + ",public").start()
+    for dsn in (north, north + ",public"):
         async with CoordinationService({}, journal=dsn):
             pass
-    assert "in the schema public, although the search_path starts with north" in caplog.text

@@ -1,14 +1,17 @@
-"""What happens to a transaction's locks if its journal, or the lock server's data, is lost."""
+"""What happens to a transaction's locks if its journal is lost, or its lock server is unfit."""
 
 import asyncio
 import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import psycopg
 import pytest
+from psycopg.errors import ProgramLimitExceeded
 
 import forked
 import suite
@@ -16,11 +19,13 @@ from crash import increment_program
 from oracles.block_counter import Counter, service_of, write
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble, try_lock
+from servers.postgres_cluster import PostgresCluster, find_postgres
 from servers.zookeeper_server import ZooKeeperServer, find_zookeeper
 from unanimity import (
     CoordinationService,
     LockError,
     MemoryStore,
+    PostgresLockManager,
     TransactionAborted,
     ZooKeeperLockManager,
 )
@@ -131,23 +136,70 @@ def emptied(tmp_path):
 async def test_a_store_keeps_a_prepared_key_after_zookeeper_is_emptied(emptied):
     async with emptied() as (service, store):
         with pytest.raises(TransactionAborted, match="the prepared transaction 'first'"):
-            async with service.transaction() as tx:
+            async with service.transaction(consistency_level="session") as tx:
                 tx.on(store).put("n", 2)
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="an emptied ZooKeeper does not know the locks of decided transactions",
-)
 async def test_no_update_is_lost_after_zookeeper_is_emptied(emptied):
     async with emptied() as (service, store):
-        with suppress(LockError):
+        with pytest.raises(LockError, match="'first'"):
             async with service.transaction() as tx:
-                await tx.lock(store, "n", timeout_seconds=5)
-                value = await store.get("n") or 0
-                store.is_open.set()
-                await service.wait_for("first")
-                tx.on(store).put("n", value + 1)
-            assert await store.get("n") == 2
+                await tx.lock(store, "n", timeout_seconds=1)
+        store.is_open.set()
+        async with service.transaction() as tx:
+            await tx.lock(store, "n")
+            tx.on(store).put("n", await store.get("n") + 1)
+        assert await store.get("n") == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("setting", "cause"),
+    [
+        ("maxClientCnxns=1", "closes each new connection"),
+        ("enforce.auth.enabled=true\nenforce.auth.schemes=digest", "SASL"),
+    ],
+)
+async def test_an_error_says_why_zookeeper_turns_a_client_away(setting, cause):
+    if find_zookeeper() is None:
+        pytest.skip("ZooKeeper is not installed")
+    server = ZooKeeperServer()
+    with (server.folder / "zoo.cfg").open("a") as config:
+        print(setting, file=config)
+    with server:
+        managers = [ZooKeeperLockManager(server.hosts) for _ in range(2)]
+        async with AsyncExitStack() as stack:
+            with pytest.raises(LockError, match=cause):
+                for locks in managers:
+                    stack.push_async_callback(locks.close)
+                    async with locks.lock("lamp", "exclusive", "ann", timeout_seconds=5):
+                        pass
+
+
+@pytest.mark.long
+async def test_a_full_notification_queue_keeps_no_key_locked(caplog):
+    version = subprocess.check_output([find_postgres(), "--version"], text=True).split()[2]
+    if int(version.partition(".")[0]) < 17:
+        pytest.skip("platform: before PostgreSQL 17, the queue always takes 8 GB")
+    with PostgresCluster(max_notify_queue_pages="64") as server:
+        dsn = server.dsn(server.create_database())
+        async with (
+            PostgresLockManager(dsn, **SESSION) as one,
+            PostgresLockManager(dsn, **SESSION) as two,
+            AsyncExitStack() as stack,
+        ):
+            await stack.enter_async_context(one.lock("lamp", "exclusive", "ann"))
+            with psycopg.connect(dsn, autocommit=True) as stuck:
+                stuck.execute("LISTEN other")
+                stuck.execute("BEGIN; SELECT 1")
+                with (
+                    psycopg.connect(dsn, autocommit=True) as sender,
+                    suppress(ProgramLimitExceeded),
+                ):
+                    while True:
+                        sender.execute("SELECT pg_notify('other', repeat('x', 7000))")
+                waiting = asyncio.ensure_future(try_lock(two, "lamp", "exclusive", "bob", 30))
+                await until(lambda: "notification queue is full" in caplog.text)
+                await stack.aclose()
+                assert (await waiting).success

@@ -1,7 +1,7 @@
 """A query ends with its caller, or with its service."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 
@@ -99,3 +99,46 @@ async def test_closing_lets_a_query_finish_before_the_deadline(request):
         reader.database.sql("SELECT pg_advisory_unlock(1)")
         assert await task == [{"n": 1}]
         await closing
+
+
+async def test_a_cancellation_kills_nothing_on_a_mysql_server_that_lacks_its_session(mariadb):
+    # As after a failover, where another client can have the session's number.
+    sent, is_moved = bytearray(), asyncio.Event()
+
+    async def relay(reader, writer):
+        responses, requests = await asyncio.open_connection("127.0.0.1", mariadb.port)
+        is_silent = False
+
+        async def forward():
+            nonlocal is_silent
+            with suppress(OSError), closing(requests):
+                while data := await reader.read(1 << 16):
+                    is_silent |= ENDLESS["mysql"].encode() in data
+                    sent.extend(data if is_moved.is_set() else b"")
+                    requests.write(data)
+
+        async def back():
+            with suppress(OSError):
+                while data := await responses.read(1 << 16):
+                    writer.write(b"" if is_silent and is_moved.is_set() else data)
+
+        with suppress(asyncio.CancelledError), closing(writer):
+            await asyncio.gather(forward(), back())
+
+    database = mariadb.create_database()
+    running = RUNNING["mysql"].replace("SELECT 1", "SELECT id")
+    with closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as listener:
+        port = listener.sockets[0].getsockname()[1]
+        store = MySqlStore(f"mysql://root@127.0.0.1:{port}/{database}?ssl-mode=DISABLED")
+        async with CoordinationService({"rows": store}, journal="memory:"):
+            query = asyncio.ensure_future(store.fetch(ENDLESS["mysql"]))
+            await until(lambda: mariadb.query(database, running))
+            ((id,),) = mariadb.query(database, running)
+            is_moved.set()
+            mariadb.query("", f"KILL {id}")
+            exists = f"SELECT 1 FROM information_schema.processlist WHERE id = {id}"
+            await until(lambda: not mariadb.query("", exists))
+            query.cancel()
+            # One attempt is for the statement, and one for the connection.
+            await until(lambda: b"KILL" in sent or sent.count(b"IS_USED_LOCK") == 2)
+    assert b"KILL" not in sent

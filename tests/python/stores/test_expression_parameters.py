@@ -228,9 +228,12 @@ async def test_an_int_is_an_offset_from_a_date_or_an_address(
 async def test_an_int_can_be_an_amount_or_seconds(request: pytest.FixtureRequest) -> None:
     database = Database("postgres", request)
     database.sql("CREATE TABLE t AS SELECT 5::money AS price, interval '1s' AS wait")
-    query = "SELECT price / ? AS half, (price + ?) = 7::money AS ok, (wait + ?)::text AS w FROM t"
+    half = "pg_typeof(price / ?)::text AS half"
+    query = f"SELECT {half}, (price + ?) = 7::money AS ok, (wait + ?)::text AS w FROM t"
     async with database.served() as served:
-        assert await served.fetch(query, [2] * 3) == [{"half": 2.5, "ok": True, "w": "00:00:03"}]
+        assert await served.fetch(query, [2] * 3) == [
+            {"half": "money", "ok": True, "w": "00:00:03"}
+        ]
 
 
 def untyped(expression: str, error: type[Exception], message: str) -> object:
@@ -245,7 +248,7 @@ def untyped(expression: str, error: type[Exception], message: str) -> object:
     "expression",
     [
         untyped("ids || ?", TransactionAborted, "malformed array literal"),
-        untyped("price / ?", AssertionError, r"'2\.5'"),
+        "price / ?",
     ],
 )
 async def test_an_int_keeps_its_type_beside_an_array_or_money(

@@ -393,24 +393,17 @@ def test_each_attempt_may_change_a_new_session_before_enlisting_it(shop):
         reader.commit()
 
 
-UNSEEN = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(pytest.fail.Exception, match="DID NOT RAISE"),
-    reason="a session in an iterator looks like a new one",
-)
-
-
-@pytest.mark.parametrize("is_seen", [True, pytest.param(False, marks=UNSEEN)])
-def test_retry_on_another_connection_reports_earlier_changes(shop, is_seen):
+@pytest.mark.parametrize("is_list", [True, False])
+def test_retry_on_another_connection_reports_earlier_changes(shop, is_list):
     first, service = shop
 
     def place(tx):
-        tx.enlist(sessions.pop(0) if is_seen else next(sessions))
+        tx.enlist(sessions.pop(0) if is_list else next(sessions))
         tx.on("stock").check("lamp", exists="~" not in tx.coordination_id)
 
     with Session(first.bind) as second:
         for change in ("pending", "flushed", "statement"):
-            sessions = [first, second] if is_seen else iter([first, second])
+            sessions = [first, second] if is_list else iter([first, second])
             CHANGES[change](first)
             with pytest.raises(InvalidUse, match="changes from before retry"):
                 service.retry(change, place)

@@ -7,6 +7,8 @@ was seen without them, or if the next attempt has them too.
 
 from __future__ import annotations
 
+import gc
+from collections import deque
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -85,8 +87,10 @@ def _referents(value: Any) -> list[object]:
         return [value.cell_contents]
     if type(value) is ContextVar:
         return [value.get(None)]
-    if type(value) in (dict, list, tuple):
+    if type(value) in (dict, list, tuple, set, deque):
         return list(islice(value.values() if type(value) is dict else value, _ITEMS_MAX))
+    if hasattr(type(value), "__next__"):
+        return gc.get_referents(value)
     if type(value) is MethodType:
         return [value.__self__, value.__func__]
     if type(value) is partial:

@@ -102,6 +102,20 @@ pub unsafe fn replace_descriptor(descriptor: Descriptor, by: &PipeReader) -> io:
     Ok(rustix::io::retry_on_intr(|| rustix::io::dup3(by, &mut old, DupFlags::CLOEXEC))?)
 }
 
+/// Returns how many of the bytes that were written to a TCP socket the peer has not acknowledged,
+/// and how many of those have not even been sent.
+#[cfg(target_os = "linux")]
+pub fn send_queue(socket: &impl AsRawFd) -> io::Result<(i32, i32)> {
+    const SIOCOUTQNSD: libc::Ioctl = 0x894B;
+    let ask = |request: libc::Ioctl| {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the descriptor is open, and both requests write one int.
+        let result = unsafe { libc::ioctl(socket.as_raw_fd(), request, &raw mut bytes) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(bytes) }
+    };
+    Ok((ask(libc::TIOCOUTQ)?, ask(SIOCOUTQNSD)?))
+}
+
 /// A folder for sockets, whose paths have a lower length limit than file paths.
 pub struct SocketFolder {
     path: PathBuf,

@@ -1,8 +1,9 @@
 //! Recognizes the five tables created by the DDL of the original interface.
 //!
 //! The engine needs more columns and different types, so it replaces these tables. Invariant: a
-//! table is dropped only if it is empty, has exactly the original columns, and has no triggers or
-//! grants. CASCADE is never used, so a dependent view or foreign key causes an error.
+//! table is dropped only if it is empty, has exactly the original columns, and has no triggers,
+//! grants or further indexes. CASCADE is never used, so a dependent view or foreign key causes an
+//! error.
 
 use super::{Client, ServerError};
 
@@ -40,11 +41,21 @@ const TABLES: [(&str, &str, &str); 5] = [
     ),
 ];
 
+/// The indexes that the original DDL creates.
+const INDEXES: &str = "idx_coordination_transactions_state,\
+    idx_coordination_transactions_created_at,idx_coordination_operations_coordination_id,\
+    idx_coordination_operations_state,idx_distributed_locks_resource_id,\
+    idx_distributed_locks_expires_at,idx_lock_wait_queue_resource_id,\
+    idx_lock_wait_queue_timeout_at,idx_consensus_log_coordination_id";
+
 const HAS_SHAPE: &str = "SELECT EXISTS (SELECT FROM pg_class c \
      WHERE c.oid = to_regclass($1::text) AND c.relkind = 'r' AND c.relacl IS NULL \
      AND NOT c.relrowsecurity \
      AND c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
      AND NOT EXISTS (SELECT FROM pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal) \
+     AND NOT EXISTS (SELECT FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid \
+         WHERE x.indrelid = c.oid AND NOT x.indisprimary \
+         AND i.relname::text <> ALL (string_to_array($3::text, ','))) \
      AND $2::text = (SELECT string_agg(a.attname::text, ',' ORDER BY a.attnum) \
          FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped))";
 
@@ -54,7 +65,7 @@ pub(super) async fn is_unused(client: &Client, name: &str) -> Result<bool, Serve
     let Some((table, _, columns)) = TABLES.into_iter().find(|(table, ..)| *table == name) else {
         return Ok(false);
     };
-    if !client.rows(HAS_SHAPE, &[&table, &columns]).await?.iter().any(|row| row.get(0)) {
+    if !client.rows(HAS_SHAPE, &[&table, &columns, &INDEXES]).await?.iter().any(|row| row.get(0)) {
         return Ok(false);
     }
     let is_empty = format!("SELECT NOT EXISTS (SELECT FROM {table})");

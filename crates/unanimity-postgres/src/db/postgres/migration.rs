@@ -200,7 +200,7 @@ const LOCK_FUNCTIONS: Addition = Addition {
     // The number is the revision of `added_functions.sql`.
     is_applied: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
-         AND substring(prosrc FROM '[0-9]+')::int >= 9)",
+         AND substring(prosrc FROM '[0-9]+')::int >= 10)",
     sql: include_str!("../migrations/postgres/added_functions.sql"),
 };
 
@@ -413,7 +413,7 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     let (table, known) = (schema.version_table, schema.steps.len());
     if check(client, label, schema).await?.is_some_and(|found| found >= known) {
         check_second_set(client, label, table).await?;
-        return warn_if_in_later_schema(client, label, table).await;
+        return check_later_schema(client, label, table).await;
     }
     let failed = |error: ServerError| server_error(label, error);
     let client = &lock_schemas(client, &[schema]).await.map_err(failed)?;
@@ -458,8 +458,9 @@ async fn lock_schemas(client: &Client, schemas: &[&Schema]) -> Result<Client, Se
     Ok(locked)
 }
 
-/// Tables in a later schema of the search path may belong to another application.
-async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
+/// Tables in a later schema of the search path may belong to another application. Only lock tables
+/// can be shared with it without harm.
+async fn check_later_schema(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
     let sql = format!(
         "SELECT relnamespace::regnamespace::text, current_schema()::text FROM pg_class \
          WHERE oid = to_regclass('{table}') \
@@ -469,13 +470,15 @@ async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> R
     for row in found.map_err(|error| server_error(label, error))? {
         let used: &str = row.get(0);
         let first: &str = row.get(1);
-        tracing::warn!(
-            server = label,
-            table,
-            "using the existing tables in the schema {used}, although the search_path starts \
-             with {first}; if they belong to another application, set search_path to {first} \
-             alone, and otherwise to {used}"
+        let reason = format!(
+            "the table {table} is in the schema {used}, although the search_path starts with \
+             {first}; if it belongs to another application, set search_path to {first} alone, and \
+             otherwise to {used}"
         );
+        if table != LOCKS.version_table {
+            return Err(open_error(label, &reason));
+        }
+        tracing::warn!(server = label, "{reason}");
     }
     Ok(())
 }

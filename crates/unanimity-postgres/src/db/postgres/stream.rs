@@ -197,7 +197,96 @@ impl Endpoint {
             socket.set_tcp_keepalive(&probes)?;
         }
         #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(options.unacknowledged_max)?;
+        if let Some(limit) = options.unacknowledged_max {
+            return Ok(Box::new(limited::LimitedStream::new(stream, limit)?));
+        }
         Ok(Box::new(stream))
+    }
+}
+
+/// Limits how long sent data may remain unacknowledged. Linux would also count the time in which a
+/// busy server reads nothing, so the limit is lifted while its receive window is full.
+#[cfg(target_os = "linux")]
+mod limited {
+    use std::io;
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+    use std::time::Duration;
+
+    use socket2::SockRef;
+    use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+    use tokio::net::TcpStream;
+    use tokio::time::{Sleep, sleep};
+
+    use crate::base::system::send_queue;
+
+    pub(super) struct LimitedStream {
+        stream: TcpStream,
+        limit: Duration,
+        is_lifted: bool,
+        /// The next look at the send queue. There is none once it was found empty.
+        check: Option<Pin<Box<Sleep>>>,
+    }
+
+    impl LimitedStream {
+        pub(super) fn new(stream: TcpStream, limit: Duration) -> io::Result<Self> {
+            SockRef::from(&stream).set_tcp_user_timeout(Some(limit))?;
+            Ok(Self { stream, limit, is_lifted: false, check: None })
+        }
+
+        fn next_check(&self) -> Pin<Box<Sleep>> {
+            Box::pin(sleep((self.limit / 4).min(Duration::from_secs(1))))
+        }
+
+        fn poll_check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+            while self.check.as_mut().is_some_and(|it| it.as_mut().poll(context).is_ready()) {
+                // An emulated kernel may not know the length, and then keeps the limit.
+                let (queued, unsent) = send_queue(&self.stream).unwrap_or_default();
+                // A vanished server leaves data in flight. A busy one has acknowledged all of it.
+                let is_lifted = queued > 0 && (self.is_lifted || queued == unsent);
+                if std::mem::replace(&mut self.is_lifted, is_lifted) != is_lifted {
+                    let limit = (!is_lifted).then_some(self.limit);
+                    SockRef::from(&self.stream).set_tcp_user_timeout(limit)?;
+                }
+                self.check = (queued > 0).then(|| self.next_check());
+            }
+            Ok(())
+        }
+    }
+
+    impl AsyncRead for LimitedStream {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            self.poll_check(context)?;
+            Pin::new(&mut self.stream).poll_read(context, buffer)
+        }
+    }
+
+    impl AsyncWrite for LimitedStream {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            if self.check.is_none() {
+                self.check = Some(self.next_check());
+            }
+            self.poll_check(context)?;
+            Pin::new(&mut self.stream).poll_write(context, bytes)
+        }
+
+        fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.stream).poll_flush(context)
+        }
+
+        fn poll_shutdown(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+        ) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.stream).poll_shutdown(context)
+        }
     }
 }

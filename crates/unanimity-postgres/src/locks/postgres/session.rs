@@ -6,7 +6,8 @@
 //!
 //! Invariants: a session expires by the local clock before the server considers its heartbeat
 //! stale. The process listens for notifications before it makes any request in a session. Behind a
-//! pooler in transaction mode, it reads its rows instead while a request is waiting.
+//! pooler in transaction mode, or if the server's notification queue is full, it reads its rows
+//! instead while a request is waiting.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -44,6 +45,8 @@ const TABLES: &str = "SELECT concat('-', oid, '-', 'lock_sessions'::regclass::oi
         coalesce(has_function_privilege(to_regprocedure('pg_control_system()'), 'EXECUTE'), false) \
      FROM pg_database WHERE datname = current_database()";
 const SERVER: &str = "SELECT '-' || to_hex(system_identifier) FROM pg_control_system()";
+/// The lock functions send no notifications while this is true.
+const IS_QUEUE_FULL: &str = "SELECT pg_notification_queue_usage() >= 0.9";
 const END: &str = "SELECT * FROM unanimity_lock_end($1)";
 const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.lock_id, d.holder_id \
         FROM distributed_locks d WHERE d.session_id = $1 \
@@ -85,7 +88,8 @@ async fn serve_connection(
     let interval = inner.options.session_timeout / 5;
     let mut next_reconcile = Instant::now();
     let (mut polls, mut pace) = (POLLS, Pace::new(PAUSE_FACTOR));
-    let mut next_poll = connection.is_pooled().then(Instant::now);
+    let mut must_poll = connection.is_pooled();
+    let mut next_poll = must_poll.then(Instant::now);
     loop {
         let poll_at = next_poll.unwrap_or(next_reconcile);
         tokio::select! {
@@ -96,10 +100,14 @@ async fn serve_connection(
             () = tokio::time::sleep_until(next_reconcile.into()) => {
                 let began = Instant::now();
                 connection.hold(&format!("unanimity_lock_session {session}")).await?;
+                if !connection.is_pooled() && (must_poll || inner.state().client.has_waiting()) {
+                    must_poll = is_queue_full(inner, &connection, must_poll).await?;
+                    next_poll = must_poll.then(Instant::now);
+                }
                 reconcile(inner, &connection, session).await?;
                 next_reconcile = Instant::now() + interval.max(pace.pause_after(began.elapsed()));
             }
-            () = inner.grant_awaited.notified(), if connection.is_pooled() => {
+            () = inner.grant_awaited.notified(), if must_poll => {
                 polls.reset();
                 let soon = Instant::now() + polls.advance();
                 next_poll = Some(next_poll.map_or(soon, |at| at.min(soon)));
@@ -116,6 +124,23 @@ async fn serve_connection(
             () = inner.stopping() => return Ok(Arc::clone(&connection)),
         }
     }
+}
+
+async fn is_queue_full(
+    inner: &Inner,
+    connection: &Connection,
+    was_full: bool,
+) -> Result<bool, QueryError> {
+    let is_full = connection.query(IS_QUEUE_FULL, &[]).await?.iter().any(|row| row.get(0));
+    if is_full && !was_full {
+        tracing::warn!(
+            server = inner.server.label,
+            "the server's notification queue is full, so requests find their locks by polling; end \
+             the session that has run LISTEN and is in a long transaction, which the server's log \
+             names"
+        );
+    }
+    Ok(is_full)
 }
 
 async fn set_up(inner: &Arc<Inner>, connection: &Connection) -> Result<(), QueryError> {

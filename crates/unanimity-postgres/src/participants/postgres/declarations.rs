@@ -120,17 +120,18 @@ pub(super) fn may_be_needed(text: &str, values: &[Value]) -> bool {
 }
 
 /// The types to declare for a statement that is not described. Without one, `document - $1` would
-/// remove a key from a `jsonb` value for an int, instead of an element, and `label > $1` would
-/// order it as text. Describing the statement would cost every `count - $1` a round trip, so that
-/// happens only if the server rejects the type.
+/// remove a key from a `jsonb` value for an int, instead of an element, `price / $1` would be the
+/// ratio of two amounts of `money`, and `label > $1` would order it as text. Describing the
+/// statement would cost every `count - $1` a round trip, so that happens only if the server rejects
+/// the type.
 pub(super) fn guess(text: &str, values: &[Value]) -> Vec<Type> {
     let mut types = Vec::new();
     if values.iter().any(|it| own_type(it).is_some_and(|own| is_number(&own))) {
         for Placeholder { index, span, usage, is_ordered, .. } in uses_in_expressions(text) {
             let Some(own) = values.get(index).and_then(own_type) else { continue };
-            let is_subtracted =
-                usage == Usage::ColumnOperand && text[..span.start].trim_end().ends_with('-');
-            if is_subtracted && own == Type::INT4 || is_ordered && is_number(&own) {
+            let is_operand = usage == Usage::ColumnOperand
+                && text[..span.start].trim_end().ends_with(['-', '/']);
+            if is_operand && own == Type::INT4 || is_ordered && is_number(&own) {
                 types.resize(values.len(), UNSPECIFIED.clone());
                 types[index] = own;
             }
@@ -269,8 +270,7 @@ fn is_text(inferred: &Type) -> bool {
 /// Whether an int in arithmetic with a column is not inferred to be a number, as in `day - $1`.
 fn is_mixed(own: &Type, inferred: &Type, usage: Usage) -> bool {
     let numbers = [Type::INT2, Type::INT4, Type::INT8, Type::FLOAT4, Type::FLOAT8, Type::NUMERIC];
-    let is_number = numbers.contains(inferred) || *inferred == Type::MONEY;
-    *own == Type::INT4 && usage == Usage::ColumnOperand && !is_number
+    *own == Type::INT4 && usage == Usage::ColumnOperand && !numbers.contains(inferred)
 }
 
 /// Returns the type of a value, unless it behaves the same as text.

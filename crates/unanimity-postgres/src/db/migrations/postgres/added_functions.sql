@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 9 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 10 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);
@@ -168,11 +168,12 @@ BEGIN
             IF w.session_id = p_session THEN
                 RETURN NEXT;
             ELSE
+                -- A full queue would fail the commit. The waiter then finds its grant by polling.
                 PERFORM pg_notify(
                     'unanimity_lock_' || w.session_id,
                     'granted ' || wait || ' ' || token || ' '
                     || (extract(epoch FROM at) * 1000000)::bigint
-                );
+                ) WHERE pg_notification_queue_usage() < 0.9;
             END IF;
             IF has_more THEN
                 PERFORM unanimity_lock_upgrade(p_resource, w.requester_id, w.wait_id);
@@ -530,7 +531,8 @@ BEGIN
         WHERE q.wait_id = ANY (p_waits) AND q.resource_id = p_resource AND q.deadlock IS NULL
         RETURNING q.wait_id, q.session_id
     LOOP
-        PERFORM pg_notify('unanimity_lock_' || r.session_id, 'deadlock ' || r.wait_id);
+        PERFORM pg_notify('unanimity_lock_' || r.session_id, 'deadlock ' || r.wait_id)
+            WHERE pg_notification_queue_usage() < 0.9;
         kind := 'd';
         id := r.wait_id;
         RETURN NEXT;
@@ -599,3 +601,16 @@ UPDATE lock_wait_queue SET timeout_at = '9999-12-31 00:00:00+00' WHERE timeout_a
 DROP INDEX IF EXISTS idx_distributed_locks_expires_at;
 CREATE INDEX idx_distributed_locks_expires_at ON distributed_locks(expires_at)
     WHERE expires_at < '9999-12-31 00:00:00+00';
+
+-- Like `unanimity_lock_refuse_waits`, for all waits of a requester.
+CREATE OR REPLACE FUNCTION unanimity_lock_refuse(
+    p_session bigint, p_requester text, p_resource text, p_mark text
+) RETURNS TABLE (kind text, id text, token bigint, at timestamptz, told text)
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM unanimity_lock_serialise(ARRAY[p_resource]);
+    RETURN QUERY SELECT * FROM unanimity_lock_refuse_waits(p_session, ARRAY(
+        SELECT q.wait_id::text FROM lock_wait_queue q
+        WHERE q.resource_id = p_resource AND q.requester_id = p_requester
+    ), p_resource, p_mark);
+END $$;
