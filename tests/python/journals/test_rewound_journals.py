@@ -11,6 +11,7 @@ from contextlib import closing
 
 import psycopg
 import pytest
+from redis import Redis
 
 from ledger import Ledger
 from operating.cli_journals import run
@@ -90,10 +91,18 @@ class Shop:
         }[self.kind]
 
     def markers(self):
+        if self.kind == "redis":
+            with Redis.from_url(self.place, decode_responses=True) as client:
+                return set(client.zunion(client.keys("unanimity:committed:*")))
         table, id, _ = self.marker_columns()
         return {it for (it,) in self.sql(f"SELECT {id} FROM {table}")}
 
     def backdate(self, name, second=0):
+        if self.kind == "redis":
+            with Redis.from_url(self.place) as client:
+                (key,) = client.keys("unanimity:committed:*")
+                client.zadd(key, {name: f"-157783680{second}000777"})
+            return
         table, id, time = self.marker_columns()
         old = f"'2020-01-01T00:00:0{second}.000777+00:00'"
         old = f"157783680{second}000777" if self.kind == "mysql" else old
@@ -234,6 +243,24 @@ async def test_markers_expire_unless_they_are_evidence(site, shop, is_acknowledg
             await site.command("reconcile", "--apply")
         await until(lambda: "old" not in shop.markers())
         assert shop.markers() == {"young", "lost"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shop", [it for it in KINDS if "enlisted" not in it], indirect=True)
+@pytest.mark.parametrize("gone", ["name", "journal"])
+async def test_markers_of_a_former_name_expire_and_those_of_another_journal_are_reported(
+    site, shop, gone, tmp_path, caplog
+):
+    async with site.service({"shop": shop.store()}) as service:
+        for name in ("old", "young"):
+            await shop.pay(service, name)
+    shop.backdate("old")
+    if gone == "journal":
+        site.journal = str(tmp_path / "later.db")
+    async with site.service({"store" if gone == "name" else "shop": shop.store()}, EXPIRING):
+        await until(lambda: "old" not in shop.markers() or "another journal" in caplog.text)
+    assert shop.markers() == ({"young"} if gone == "name" else {"old", "young"})
+    assert ("another journal" in caplog.text) == (gone == "journal")
 
 
 async def test_a_retry_whose_later_attempt_was_lost_changes_nothing(site, shop):

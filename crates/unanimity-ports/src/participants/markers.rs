@@ -3,14 +3,14 @@
 //!
 //! In addition to the duties of a participant, such a store has these:
 //!
-//! 1. It reports only its own markers, for the journal to which it is attached. The COMMIT row of a
-//!    last resource counts as a marker.
+//! 1. It reports only its own markers, for the journal to which it is attached, except in
+//!    [`Markers::find_stray`]. The COMMIT row of a last resource counts as a marker.
 //! 2. If it [keeps](Markers::keeps) markers, it writes the attempt of a call with the marker. The
 //!    engine then does not ask it to forget the marker, but to let it [expire](Markers::expire).
 //! 3. A marker without an attempt never expires, because a copy of the journal may need it.
 
 use super::StoreReply;
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
 pub use crate::protocol::rewind::{Attempt, Marker};
 
@@ -25,6 +25,8 @@ pub struct Expiry {
     pub before_at_most: Timestamp,
     /// The markers of these attempts stay.
     pub open: Vec<Attempt>,
+    /// Replaces the store's name, for the markers that this journal has written under another.
+    pub name: Option<StoreName>,
 }
 
 impl Expiry {
@@ -58,6 +60,12 @@ pub trait Markers: Send + Sync {
     /// Deletes a batch of expired markers. Responds with whether there may be more.
     fn expire(&self, _expiry: Expiry, reply: StoreReply<bool>) {
         reply.send(Ok(false));
+    }
+
+    /// Finds a marker of any journal and name that `expiry` describes, and responds with its time.
+    /// The store's own have just been deleted, so it need not look at those.
+    fn find_stray(&self, _expiry: Expiry, reply: StoreReply<Option<Timestamp>>) {
+        reply.send(Ok(None));
     }
 }
 

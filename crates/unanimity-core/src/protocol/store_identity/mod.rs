@@ -31,6 +31,11 @@ pub fn note_key(store: &StoreName, identity: &str, at: Timestamp) -> String {
     format!("{KEY_PREFIX}{} {identity} {store}", at.0)
 }
 
+/// The name of the store in the key of such a note.
+pub fn name_in(key: &str) -> Option<StoreName> {
+    StoreName::new(key.strip_prefix(KEY_PREFIX)?.splitn(3, ' ').nth(2)?).ok()
+}
+
 /// What the notes say about one store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FirstUse {

@@ -34,6 +34,8 @@ struct Table {
     own: &'static str,
     /// The condition for the start of the primary key.
     key: &'static str,
+    /// The conditions for the rows of other stores' commits, each a range of an index.
+    others: &'static [&'static str],
     /// The attempt in microseconds, or NULL.
     attempt: &'static str,
     read_only: &'static str,
@@ -46,6 +48,7 @@ const TABLES: [Table; 2] = [
         time: "applied_at",
         own: "cluster_id = ?1 AND store_name = ?2",
         key: "cluster_id = ?1 AND store_name = ?2",
+        others: &["(cluster_id, store_name) < (?1, ?2)", "(cluster_id, store_name) > (?1, ?2)"],
         attempt: "iif(length(applied_at) = 32, strftime('%s', substr(applied_at, 1, 19)) * 1000000
             + substr(applied_at, 21, 6), NULL)",
         read_only: "NULL",
@@ -57,15 +60,25 @@ const TABLES: [Table; 2] = [
         // The plus keeps the primary key from being preferred to the index.
         own: "decision = 'COMMIT' AND +cluster_id = ?1 AND store_name = ?2",
         key: "cluster_id = ?1 AND +decision = 'COMMIT' AND store_name = ?2",
+        others: &["decision = 'COMMIT' AND NOT (cluster_id = ?1 AND store_name = ?2)"],
         attempt: "iif(read_only GLOB '*[0-9]]', CAST(substr(read_only, -17, 16) AS INTEGER), NULL)",
         read_only: "read_only",
     },
 ];
 
+impl Table {
+    /// The condition for expired rows. The third and fourth parameters are the two times.
+    fn expired(&self, expiry: &Expiry) -> String {
+        let Self { time, attempt, .. } = self;
+        format!("{time} > ?3 AND {time} < ?4 AND {attempt} NOT IN ({})", expiry.open_as_sql())
+    }
+}
+
 /// Which markers to read.
 pub(super) enum Selection {
     Of(CoordinationId),
     Latest { until: Timestamp, limit: usize },
+    Stray(Expiry),
 }
 
 /// Which markers to delete.
@@ -105,6 +118,17 @@ impl Writer {
         rows.filter_map(Result::transpose).collect()
     }
 
+    fn select_stray(&self, table: &Table, expiry: &Expiry) -> rusqlite::Result<Vec<Marker>> {
+        let (after, before) = (expiry.after.to_rfc3339(), expiry.before.to_rfc3339());
+        let values = [self.owner.cluster.as_str(), self.owner.store.as_str(), &after, &before];
+        let mut found = Vec::new();
+        for others in table.others {
+            let rest = format!("{others} AND {} LIMIT 1", table.expired(expiry));
+            found.extend(self.select(table, &rest, values)?);
+        }
+        Ok(found)
+    }
+
     pub(super) fn read_markers(&self, which: &Selection) -> Result<Vec<Marker>, ParticipantError> {
         let (cluster, store) = (self.owner.cluster.as_str(), self.owner.store.as_str());
         let mut found = Vec::new();
@@ -120,11 +144,12 @@ impl Writer {
                     );
                     self.select(table, &rest, [cluster, store, &upper_bound(*until)])
                 }
+                Selection::Stray(expiry) => self.select_stray(table, expiry),
             };
             found.extend(some.map_err(|error| ParticipantError::new(self.describe(&error)))?);
         }
         Ok(match which {
-            Selection::Of(_) => found,
+            Selection::Of(_) | Selection::Stray(_) => found,
             Selection::Latest { limit, .. } => newest(found, *limit),
         })
     }
@@ -146,7 +171,7 @@ impl Writer {
     }
 
     fn delete_from(&self, table: &Table, which: &Deletion) -> rusqlite::Result<usize> {
-        let Table { name, id, time, own, key, attempt, .. } = table;
+        let Table { name, id, own, key, attempt, .. } = table;
         let (cluster, store) = (self.owner.cluster.as_str(), self.owner.store.as_str());
         match which {
             Deletion::Of(wanted, of) => self.connection.execute(
@@ -155,10 +180,10 @@ impl Writer {
             ),
             Deletion::Expired(expiry) => {
                 let expired = format!(
-                    "SELECT {id} FROM {name} WHERE {own} AND {time} > ?3 AND {time} < ?4
-                     AND {attempt} NOT IN ({}) LIMIT {EXPIRY_BATCH}",
-                    expiry.open_as_sql()
+                    "SELECT {id} FROM {name} WHERE {own} AND {} LIMIT {EXPIRY_BATCH}",
+                    table.expired(expiry)
                 );
+                let store = expiry.name.as_ref().map_or(store, |name| name.as_str());
                 let values =
                     (cluster, store, expiry.after.to_rfc3339(), expiry.before.to_rfc3339());
                 // Look first, because even a DELETE of nothing takes the write lock.
@@ -197,6 +222,13 @@ impl Markers for SqliteStore {
     fn remove(&self, id: CoordinationId, attempt: Attempt, reply: StoreReply<()>) {
         let reply = reply.after(|_: bool, reply| reply.send(Ok(())));
         self.submit(TIMEOUT, Job::DeleteMarkers { which: Deletion::Of(id, attempt), reply });
+    }
+
+    fn find_stray(&self, expiry: Expiry, reply: StoreReply<Option<Timestamp>>) {
+        let oldest = |found: Vec<Marker>, reply: StoreReply<_>| {
+            reply.send(Ok(found.iter().map(|it| it.at).min()));
+        };
+        self.read_markers(Selection::Stray(expiry), reply.after(oldest));
     }
 
     fn expire(&self, expiry: Expiry, reply: StoreReply<bool>) {

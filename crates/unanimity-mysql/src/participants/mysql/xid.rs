@@ -22,6 +22,7 @@ const HASHED: u64 = PLAIN + 1;
 #[derive(Debug)]
 pub struct Xids {
     branch: String,
+    pub(crate) database: String,
 }
 
 /// An xid.
@@ -39,7 +40,7 @@ impl Xids {
     pub(crate) fn new(cluster: &ClusterId, store: &StoreName, database: &str) -> Self {
         let parts = [cluster.as_str(), store.as_str(), database];
         let whole = parts.map(|part| format!("{}:{part}", part.len())).concat();
-        Self { branch: format!("unanimity:{}", hash(&whole, 16)) }
+        Self { branch: format!("unanimity:{}", hash(&whole, 16)), database: database.to_owned() }
     }
 
     pub(crate) fn xid(&self, id: &CoordinationId) -> Xid {

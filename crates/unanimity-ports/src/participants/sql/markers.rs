@@ -1,7 +1,7 @@
 //! Looks up and expires the markers of an SQL store. See `participants/markers.rs` for the duties.
 
 use super::{Dialect, Scope, SqlParticipant, Store, with_default_timeout};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
 use crate::participants::StoreReply;
 use crate::participants::markers::{Attempt, Expiry, Marker, Markers};
@@ -17,6 +17,9 @@ pub trait MarkerDialect<D: Dialect> {
     const HAS_ATTEMPT_COLUMN: bool = false;
 
     fn keeps_markers(&self) -> bool;
+
+    /// The names of the transactions that the same journal has made under another store name.
+    fn names_under(scope: &Scope<D::Names>, name: &StoreName) -> D::Names;
 
     fn find_markers(
         store: &Store<D>,
@@ -43,6 +46,11 @@ pub trait MarkerDialect<D: Dialect> {
         scope: &Scope<D::Names>,
         expiry: &Expiry,
     ) -> impl Future<Output = Result<bool, String>> + Send;
+
+    fn find_stray(
+        store: &Store<D>,
+        expiry: &Expiry,
+    ) -> impl Future<Output = Result<Option<Timestamp>, String>> + Send;
 }
 
 impl<S: SqlParticipant> Markers for S {
@@ -76,9 +84,23 @@ impl<S: SqlParticipant> Markers for S {
 
     fn expire(&self, expiry: Expiry, reply: StoreReply<bool>) {
         self.store().answer(reply, |store| async move {
-            let done =
-                async { S::Dialect::expire_markers(&store, &*store.attached()?, &expiry).await };
+            let done = async {
+                let own = store.attached()?;
+                let other = expiry.name.as_ref().map(|name| Scope {
+                    cluster: own.cluster.clone(),
+                    store: name.clone(),
+                    names: S::Dialect::names_under(&own, name),
+                });
+                S::Dialect::expire_markers(&store, other.as_ref().unwrap_or(&own), &expiry).await
+            };
             with_default_timeout(done).await.map_err(|it| store.error("delete markers of", &it))
+        });
+    }
+
+    fn find_stray(&self, expiry: Expiry, reply: StoreReply<Option<Timestamp>>) {
+        self.store().answer(reply, |store| async move {
+            let found = with_default_timeout(S::Dialect::find_stray(&store, &expiry)).await;
+            found.map_err(|it| store.error("read the markers of", &it))
         });
     }
 }

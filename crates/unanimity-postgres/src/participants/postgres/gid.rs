@@ -37,7 +37,7 @@ pub struct Gids {
     /// The prefix of this store's hashed gids.
     hashed: String,
     /// Whether the database's encoding can represent every character.
-    encodes_all: bool,
+    pub(super) encodes_all: bool,
 }
 
 /// A gid.

@@ -19,10 +19,22 @@ pub(super) async fn page(
     prefix: &str,
     cursor: Option<&str>,
 ) -> Result<KeyPage, String> {
+    let page = scan(inner, &format!("{}{prefix}", inner.prefix), "string", cursor).await?;
+    let keys = page.keys.iter().filter(|key| !key.starts_with(INTERNAL_PREFIX));
+    let keys = keys.filter_map(|key| key.strip_prefix(inner.prefix.as_str())).map(str::to_owned);
+    Ok(KeyPage { keys: keys.collect(), next: page.next })
+}
+
+/// Returns a page of the server's keys that have this prefix and type.
+pub(super) async fn scan(
+    inner: &Inner,
+    prefix: &str,
+    kind: &str,
+    cursor: Option<&str>,
+) -> Result<KeyPage, String> {
     let mut command = redis::cmd("SCAN");
-    command.arg(cursor.unwrap_or("0"));
-    command.arg("MATCH").arg(format!("{}{}*", escape(&inner.prefix), escape(prefix)));
-    command.arg("COUNT").arg(SCAN_COUNT).arg("TYPE").arg("string");
+    command.arg(cursor.unwrap_or("0")).arg("MATCH").arg(format!("{}*", escape(prefix)));
+    command.arg("COUNT").arg(SCAN_COUNT).arg("TYPE").arg(kind);
     let answer = inner.ask(&command).await?;
     let parts = answer.as_sequence().unwrap_or_default();
     let (Some(next), Some(found)) =
@@ -30,13 +42,7 @@ pub(super) async fn page(
     else {
         return Err(format!("unexpected response {answer:?} from the server"));
     };
-    let keys = found
-        .iter()
-        .filter_map(text_of)
-        .filter(|key| !key.starts_with(INTERNAL_PREFIX))
-        .filter_map(|key| key.strip_prefix(inner.prefix.as_str()))
-        .map(str::to_owned)
-        .collect();
+    let keys = found.iter().filter_map(text_of).map(str::to_owned).collect();
     Ok(KeyPage { keys, next: (next != "0").then(|| next.to_owned()) })
 }
 

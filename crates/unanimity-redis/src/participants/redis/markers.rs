@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::keys::text_of;
-use super::scope::Scope;
+use super::keys::{scan, text_of};
+use super::scope::{INTERNAL_PREFIX, Scope};
 use super::{Inner, RedisStore};
 use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::CoordinationId;
@@ -16,6 +16,8 @@ use crate::participants::markers::{Attempt, Expiry, Marker, Markers};
 use crate::participants::{NOT_ATTACHED, StoreReply};
 
 const KEPT_MAX: usize = 100_000;
+/// The search for the sets of other journals covers about a million keys.
+const SCAN_PAGES_MAX: usize = 1_000;
 
 pub(super) fn score(at: Timestamp) -> String {
     (-at.0).to_string()
@@ -33,12 +35,12 @@ fn time_of(score: &redis::Value) -> Option<Timestamp> {
 /// Reads `limit` markers up to a time, after skipping the newest ones.
 async fn list(
     inner: &Inner,
-    scope: &Scope,
+    set: &str,
     until: Timestamp,
     (skipped, limit): (usize, usize),
 ) -> Result<Vec<Marker>, String> {
     let mut command = redis::cmd("ZRANGEBYSCORE");
-    command.arg(scope.committed()).arg(score(until)).arg("(0").arg("WITHSCORES");
+    command.arg(set).arg(score(until)).arg("(0").arg("WITHSCORES");
     let answer = inner.ask(command.arg("LIMIT").arg(skipped).arg(limit)).await?;
     // The third version of the protocol nests each pair.
     let items = answer.as_sequence().unwrap_or_default().iter();
@@ -56,7 +58,7 @@ async fn find(inner: &Inner, scope: &Scope, id: CoordinationId) -> Result<Option
 }
 
 async fn expire(inner: &Inner, scope: &Scope, expiry: Expiry) -> Result<(), String> {
-    let last_kept = list(inner, scope, Timestamp::NEVER, (KEPT_MAX - 1, 1)).await?;
+    let last_kept = list(inner, scope.committed(), Timestamp::NEVER, (KEPT_MAX - 1, 1)).await?;
     let crowded = last_kept.first().map(|it| it.at.min(expiry.before_at_most));
     let before = crowded.map_or(expiry.before, |it| it.max(expiry.before));
     let mut bounds: Vec<_> = expiry.open.iter().map(|it| it.time()).collect();
@@ -69,6 +71,23 @@ async fn expire(inner: &Inner, scope: &Scope, expiry: Expiry) -> Result<(), Stri
         inner.ask(command.arg(scope.committed()).arg(newer).arg(older)).await?;
     }
     Ok(())
+}
+
+async fn find_stray(inner: &Inner, expiry: &Expiry) -> Result<Option<Timestamp>, String> {
+    let (prefix, mut cursor) = (format!("{INTERNAL_PREFIX}committed:"), None);
+    let is_stray = |at: &Timestamp| *at > expiry.after && !expiry.open.contains(&Attempt::of(*at));
+    for _ in 0..SCAN_PAGES_MAX {
+        let page = scan(inner, &prefix, "zset", cursor.as_deref()).await?;
+        for set in &page.keys {
+            let old = list(inner, set, expiry.before, (0, expiry.open.len() + 1)).await?;
+            if let Some(at) = old.iter().map(|it| it.at).find(is_stray) {
+                return Ok(Some(at));
+            }
+        }
+        let Some(next) = page.next else { break };
+        cursor = Some(next);
+    }
+    Ok(None)
 }
 
 impl RedisStore {
@@ -102,7 +121,7 @@ impl Markers for RedisStore {
 
     fn list(&self, until: Timestamp, limit: usize, reply: StoreReply<Vec<Marker>>) {
         self.with_markers(reply, |inner, scope| async move {
-            list(&inner, &scope, until, (0, limit)).await
+            list(&inner, scope.committed(), until, (0, limit)).await
         });
     }
 
@@ -119,7 +138,12 @@ impl Markers for RedisStore {
 
     fn expire(&self, expiry: Expiry, reply: StoreReply<bool>) {
         self.with_markers(reply, |inner, scope| async move {
-            expire(&inner, &scope, expiry).await.map(|()| false)
+            let other = expiry.name.as_ref().map(|name| Scope::new(&scope.cluster, name));
+            expire(&inner, other.as_ref().unwrap_or(&scope), expiry).await.map(|()| false)
         });
+    }
+
+    fn find_stray(&self, expiry: Expiry, reply: StoreReply<Option<Timestamp>>) {
+        self.with_markers(reply, |inner, _| async move { find_stray(&inner, &expiry).await });
     }
 }

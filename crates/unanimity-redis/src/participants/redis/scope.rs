@@ -25,6 +25,7 @@ pub(super) const NO_KEY: &str = "unanimity:none";
 /// The journal and store name under which a service has attached the store.
 #[derive(Debug)]
 pub(super) struct Scope {
+    pub(super) cluster: ClusterId,
     pub(super) store: StoreName,
     text: String,
     /// The internal keys, in the order that the scripts expect.
@@ -46,7 +47,7 @@ impl Scope {
             own("steps"),
             own("steps-by-time"),
         ];
-        Self { store: store.clone(), text, keys }
+        Self { cluster: cluster.clone(), store: store.clone(), text, keys }
     }
 
     /// The hash of prepared transactions, keyed by id.

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mysql_async::{Conn, Row};
 
 use super::super::text::{self, DEADLOCK, LOCK_TIMEOUT, code, column, describe, literal};
+use super::super::xid::Xids;
 use super::super::{MySql, Scope, Store, writer};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
 use crate::participants::markers::{Attempt, EXPIRY_BATCH, Expiry, Marker, newest};
 use crate::participants::sql::MarkerDialect;
@@ -108,6 +109,15 @@ fn select_kept(scope: &Scope, rest: &str) -> String {
     )
 }
 
+/// The condition for the oldest rows that have expired.
+fn expired(expiry: &Expiry, limit: usize) -> String {
+    let (after, before, open) = (expiry.after.0, expiry.before.0, expiry.open_as_sql());
+    format!(
+        "attempt > {after} AND attempt < {before} AND attempt NOT IN ({open}) \
+         ORDER BY attempt LIMIT {limit}"
+    )
+}
+
 fn time_in(row: &Row, index: usize) -> Timestamp {
     Timestamp(column(row, index).and_then(|it| it.parse().ok()).unwrap_or(0))
 }
@@ -131,6 +141,19 @@ impl MarkerDialect<Self> for MySql {
 
     fn keeps_markers(&self) -> bool {
         self.attempts.exist.load(Ordering::Relaxed)
+    }
+
+    fn names_under(scope: &Scope, name: &StoreName) -> Xids {
+        Xids::new(&scope.cluster, name, &scope.names.database)
+    }
+
+    async fn find_stray(store: &Store, expiry: &Expiry) -> Result<Option<Timestamp>, String> {
+        let expired = expired(expiry, 1);
+        let text = format!(
+            "SELECT attempt FROM unanimity_prepared WHERE fenced = FALSE AND {expired};\
+             SELECT attempt FROM unanimity_decisions WHERE decision = 'COMMIT' AND {expired}"
+        );
+        Ok(query(store, &text).await?.iter().map(|row| time_in(row, 0)).min())
     }
 
     async fn find_markers(
@@ -186,12 +209,7 @@ impl MarkerDialect<Self> for MySql {
         if !store.dialect.keeps_markers() {
             return Ok(false);
         }
-        let (after, before, open) = (expiry.after.0, expiry.before.0, expiry.open_as_sql());
-        let expired = format!(
-            "attempt > {after} AND attempt < {before} AND attempt NOT IN ({open}) \
-             ORDER BY attempt LIMIT {EXPIRY_BATCH}"
-        );
-        let rows = query(store, &select_kept(scope, &expired)).await?;
+        let rows = query(store, &select_kept(scope, &expired(expiry, EXPIRY_BATCH))).await?;
         let mut deletes = String::new();
         for row in &rows {
             let (id, at) = (column(row, 0).unwrap_or_default(), time_in(row, 1));

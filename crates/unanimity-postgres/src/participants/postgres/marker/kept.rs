@@ -11,12 +11,13 @@ use tokio_postgres::{Error, SimpleQueryMessage};
 
 use super::super::client::Client;
 use super::super::delivery::is_unencodable;
+use super::super::gid::Gids;
 use super::super::statement::literal;
 use super::super::{Postgres, Scope, Store};
 use super::{LOCK, is_true, run};
 use crate::db::postgres::migration::Change;
 use crate::db::postgres::{describe, rows_of};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
 use crate::participants::last_resource::decode_attempt;
 use crate::participants::markers::{Attempt, EXPIRY_BATCH, Expiry, Marker, newest};
@@ -111,6 +112,16 @@ fn time(at: Timestamp) -> String {
     if at == Timestamp::NEVER { "'infinity'".to_owned() } else { literal(&at.to_rfc3339()) }
 }
 
+/// The condition for the expired rows that have an attempt, and their order.
+fn expired(expiry: &Expiry, column: &str, attempt: &str) -> String {
+    let (after, before, open) = (time(expiry.after), time(expiry.before), expiry.open_as_sql());
+    format!(
+        "{column} > {after} AND {column} < {before} AND {attempt} % 1000 = {} \
+         AND {attempt} NOT IN ({open}) ORDER BY {column}",
+        Attempt::MICROS
+    )
+}
+
 fn select_markers(rest: &str) -> String {
     format!("SELECT gid, coordination_id, {MARKER_TIME}, NULL FROM unanimity_prepared WHERE {rest}")
 }
@@ -148,6 +159,24 @@ fn delete_markers(condition: &str) -> String {
 impl MarkerDialect<Self> for Postgres {
     fn keeps_markers(&self) -> bool {
         self.indexes.exist.load(Ordering::Relaxed)
+    }
+
+    fn names_under(scope: &Scope, name: &StoreName) -> Gids {
+        Gids::new(&scope.cluster, name, scope.names.encodes_all)
+    }
+
+    async fn find_stray(store: &Store, expiry: &Expiry) -> Result<Option<Timestamp>, String> {
+        let oldest = |table, kind, column, attempt| {
+            let expired = expired(expiry, column, attempt);
+            format!("SELECT {attempt} FROM {table} WHERE {kind} AND {expired} LIMIT 1;")
+        };
+        let mut text = oldest("unanimity_prepared", "NOT fenced", "prepared_at", MARKER_TIME);
+        if store.dialect.has_decisions.load(Ordering::Relaxed) {
+            text +=
+                &oldest("unanimity_decisions", "decision = 'COMMIT'", "decided_at", ROW_ATTEMPT);
+        }
+        let answers = query(store, Purpose::Work, &text).await?;
+        Ok(rows_of(&answers).filter_map(|row| row.get(0)?.parse().ok()).min().map(Timestamp))
     }
 
     async fn find_markers(
@@ -220,12 +249,11 @@ impl MarkerDialect<Self> for Postgres {
             set_up(store, &lease.session().client).await?;
             lease.mark_clean();
         }
-        let (after, before, open) = (time(expiry.after), time(expiry.before), expiry.open_as_sql());
         let batch = |table, own: &str, column, attempt| {
             format!(
-                "ctid = ANY (ARRAY(SELECT ctid FROM {table} WHERE {own} AND {column} > {after} \
-                 AND {column} < {before} AND {attempt} NOT IN ({open}) \
-                 ORDER BY {column} LIMIT {EXPIRY_BATCH}))"
+                "ctid = ANY (ARRAY(SELECT ctid FROM {table} WHERE {own} AND {} \
+                 LIMIT {EXPIRY_BATCH}))",
+                expired(expiry, column, attempt)
             )
         };
         let markers = batch("unanimity_prepared", &kept_markers(scope), "prepared_at", MARKER_TIME);
