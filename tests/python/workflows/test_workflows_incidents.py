@@ -29,39 +29,51 @@ def without_logs(monkeypatch):
     logging.disable(logging.NOTSET)
 
 
-@pytest.fixture(autouse=True)
-def without_needless_questions(monkeypatch):
-    # No generated cleanup undoes a step, and each id is drawn for one call. Saying so with `allow`
-    # would turn off the checks of those calls.
-    monkeypatch.setattr(reruns, "_check_answered", lambda run, plan: None)
-
-
 class Operator:
     """Reruns one incident, and gives the first answer of each stop unless it risks an effect."""
 
     def __init__(self, incident, run):
         self.incident, self.run, self.answers, self.questions = incident, run, {}, []
         self.end = self.problem = None
+        self.has_allowed_change = False
 
     def answer(self, message):
+        if "cleaned up after the error" in message or "old random values" in message:
+            return self.reassure(message)
         self.questions.append(message)
         if not (offer := re.search(r"(keep|allow)=(\[.*?\])", message)):
             assert "generated id" in message and "from_step=" in message
             return False
         option, names = offer.groups()
         self.answers.setdefault(option, []).extend(ast.literal_eval(names))
+        self.has_allowed_change |= option == "allow"
         is_true = option == "keep" and self.incident.displaced.isdisjoint(ast.literal_eval(names))
         return is_true or names == "['change_added']"
 
+    def reassure(self, message):
+        """Say what no history shows: no cleanup undoes a step, and each id is for one call."""
+        incident, names = self.incident, ast.literal_eval(re.search(r"allow=(\[.*?\])", message)[1])
+        nodes = incident.nodes.values()
+        if "cleaned up" in message:
+            has_effect = incident.effects() or any(it.kind in ("receive", "child") for it in nodes)
+            assert names == ["clean_up"] and has_effect, self
+        else:
+            assert all(it.startswith(("reserve", "child")) for it in names), self
+            assert incident.undone and any(it.flag and it.step for it in nodes), self
+        self.answers.setdefault("allow", []).extend(names)
+        return True
+
     async def rerun(self):
         self.before = self.incident.effects()
-        try:
-            self.run = await self.run.rerun(**self.answers)
-        except InvalidRequest as question:
-            if self.answer(str(question)):
+        for _ in range(4):
+            try:
                 self.run = await self.run.rerun(**self.answers)
-            else:
-                self.end = "stopped"
+                return
+            except InvalidRequest as question:
+                if not self.answer(str(question)):
+                    self.end = "stopped"
+                    return
+        raise AssertionError(f"the answers do not start the rerun: {self}")
 
     async def judge(self):
         incident, effects = self.incident, self.incident.effects()
@@ -71,7 +83,7 @@ class Operator:
         except durable.StepFailed as stop:
             # Each child has its own effects to reach, and an allowed step does not wait.
             has_child = any(it.kind == "child" for _, it in walk(incident.program))
-            if effects != self.before and not (has_child or "allow" in self.answers):
+            if effects != self.before and not (has_child or self.has_allowed_change):
                 self.problem = "a stop has changed something"
             self.end = None if self.answer(str(stop)) else "stopped"
         except (ValueError, Permanent):

@@ -2568,15 +2568,9 @@ async def test_tasks_that_share_a_list_never_get_each_others_results(sleep):
     assert has_stopped or outcome == {it: it for it in "abcdef"}
 
 
-SWAPPED = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="paid b, b"),
-    reason="both cases make the same calls, so a stop would also break the one that works",
-)
-
-
-@pytest.mark.parametrize("items", ["assigned", pytest.param("shared", marks=SWAPPED)])
-async def test_tasks_with_one_item_each_pay_once_after_an_added_sleep(items):
+@pytest.mark.parametrize("items", ["assigned", "shared"])
+@pytest.mark.parametrize("adds_sleep", [False, True])
+async def test_tasks_with_one_item_each_pay_once_or_stop_if_their_order_changes(items, adds_sleep):
     broken = {"a"}
     paid = []
 
@@ -2595,15 +2589,48 @@ async def test_tasks_with_one_item_each_pay_once_after_an_added_sleep(items):
     async def batch() -> None:
         invoices = [{"number": it} for it in "ab"]
         lists = [invoices if items == "shared" else [it] for it in invoices]
-        tasks = [work(lists[0], not broken), work(lists[1], False)]
+        tasks = [work(lists[0], adds_sleep and not broken), work(lists[1], False)]
         for error in filter(None, await asyncio.gather(*tasks, return_exceptions=True)):
             raise error
 
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         broken.clear()
+        run = await run.rerun()
+        if adds_sleep:
+            # Both cases make the same calls, so only the operator knows who has which item.
+            with pytest.raises(durable.StepFailed, match=r"has stopped.*keep=\['pay'\]"):
+                await run.result(30)
+            assert paid == ["b"]
+            if items == "shared":
+                return
+            run = await run.rerun(keep=["pay"])
+        await run.result(30)
+    assert paid == ["b", "a"]
+
+
+async def test_a_cleanup_is_asked_about_only_once():
+    world = World("ship", "close")
+    charge, ship, close, report = map(world.step, ("charge", "ship", "close", "report"))
+
+    @durable.workflow
+    async def order() -> None:
+        await charge()
+        try:
+            await ship()
+        except ValueError:
+            await report()
+            raise
+        await close()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.broken = {"close"}
+        run = await run.rerun(allow=["report"])
+        await shows(run, "failed")
+        world.fix()
         await (await run.rerun()).result(30)
-    assert paid == ["b", "a"], f"paid {', '.join(paid)}"
+    assert world.since_fix == ["close"]
 
 
 async def test_a_child_is_not_repeated_if_only_an_earlier_generation_had_an_effect():

@@ -18,6 +18,8 @@ use crate::errors;
 use crate::service::coordinator::checked_id;
 use crate::values::convert::from_value;
 
+type GivenAnswers = (Option<String>, Vec<String>, Vec<String>, bool);
+
 /// The digest by which a rerun recognizes a call with these arguments.
 #[pyfunction]
 pub(crate) fn digest_of_call(arguments: &Bound<'_, PyAny>) -> PyResult<String> {
@@ -32,19 +34,21 @@ pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<
 }
 
 /// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.
-/// `answers` has `from_step`, `keep` and `allow`. A child has none, and gets only its facts.
+/// `answers` has `from_step`, `keep`, `allow`, and whether they must suffice to start the rerun. A
+/// child has none, and gets only its facts.
 #[pyfunction]
 pub(crate) fn plan_rerun(
     run: (String, i64, Option<Bound<'_, PyAny>>),
     text: &str,
     error: &Bound<'_, PyAny>,
     children: BTreeMap<String, Bound<'_, PyAny>>,
-    answers: Option<(Option<String>, Vec<String>, Vec<String>)>,
+    answers: Option<GivenAnswers>,
     arguments: &Bound<'_, PyAny>,
 ) -> PyResult<Py<PyAny>> {
     let (py, (id, incarnation, inherited)) = (error.py(), run);
     let names = |all: Vec<String>| all.into_iter().map(Into::into).collect();
-    let answers = answers.map(|(from_step, keep, allow)| Answers {
+    let needs_answers = answers.as_ref().is_some_and(|it| it.3);
+    let answers = answers.map(|(from_step, keep, allow, _)| Answers {
         from_step: from_step.map(Into::into),
         keep: names(keep),
         allow: names(allow),
@@ -67,7 +71,11 @@ pub(crate) fn plan_rerun(
         let original = Original { request: &request, log: &log, error: &error };
         let facts = workflow::facts(original, children)?;
         let plan = |facts, answers| workflow::plan(facts, answers, &arguments);
-        let value = answers.iter().try_fold(facts, plan)?.to_value();
+        let plan = answers.iter().try_fold(facts, plan)?;
+        if needs_answers {
+            workflow::check_answered(&plan, &arguments)?;
+        }
+        let value = plan.to_value();
         // A run that could not read it would never start.
         let readable = value.and_then(|value| Inheritance::from_value(&value).map(|_| value));
         readable

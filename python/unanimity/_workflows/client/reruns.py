@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from ..worker.service_workflows import Workflows
 
 _ATTEMPTS = 5
-_FRESH = ("compensated", "chosen", "dependent")
 _REASONS = {
     "reused": "its result still holds",
     "repeated": "it did not complete, and keeps its idempotency key",
@@ -211,7 +210,11 @@ async def finished_run(workflows: Workflows, run_id: str) -> CoordinationRecord:
 
 
 async def _inheritance(
-    workflows: Workflows, run: CoordinationRecord, answers: Answers | None = None
+    workflows: Workflows,
+    run: CoordinationRecord,
+    answers: Answers | None = None,
+    *,
+    needs_answers: bool = True,
 ) -> dict[str, Any]:
     internals, run_id, started = (
         workflows.internals,
@@ -230,7 +233,9 @@ async def _inheritance(
                 child = await internals.describe(child_id) or child
             children[child_id] = await _inheritance(workflows, child)
     error = (await outcome_of(internals.describe, run)).get("error")
-    given = None if answers is None else (answers.from_step, answers.keep, answers.allow)
+    given = (
+        None if answers is None else (answers.from_step, answers.keep, answers.allow, needs_answers)
+    )
     original = (run_id, started, run.metadata.get(RERUN_KEY))
     arguments = run.operations[0]["arguments"]
     return plan_rerun(original, records, error, children, given, arguments)
@@ -269,58 +274,10 @@ def _plans_in(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield from _plans_in(call["child"])
 
 
-def _may_change(call: dict[str, Any]) -> bool:
-    return "is_read_only" not in call["target"] and not _is_internal(call)
-
-
-def _changes_in(plan: dict[str, Any]) -> list[dict[str, Any]]:
-    return [it for one in _plans_in(plan) for it in one["calls"] if _may_change(it)]
-
-
 def _cleanup_in(plan: dict[str, Any]) -> set[str]:
-    lasting = (it for it in _changes_in(plan) if it["fate"] in ("reused", "repeated"))
-    return {it["target"]["name"] for it in lasting if "is_cleanup" in it}
-
-
-def _doubted_cleanup(plan: dict[str, Any]) -> set[str]:
-    """Return the cleanup calls that may have undone a change whose result would be reused."""
-    fates = {it["fate"] for it in _changes_in(plan) if "is_cleanup" not in it}
-    return _cleanup_in(plan) if "reused" in fates and "chosen" not in fates else set()
-
-
-def _scalars_in(value: object) -> set[object]:
-    if isinstance(value, (dict, list)):
-        return set().union(*map(_scalars_in, value.values() if isinstance(value, dict) else value))
-    return set() if value is None or isinstance(value, bool) else {repr(value)}
-
-
-def _with_old_random_values(plan: dict[str, Any], given: set[object]) -> Iterator[str]:
-    """Yield the calls that start afresh, but may get arguments from the original's draws."""
-    fresh = [it for it in plan["calls"] if it["fate"] in _FRESH and "is_handled" not in it]
-    if plan["keeps_seed"] and fresh:
-        first = min(it["made"] for it in fresh)
-        draws = [it["made"] for it in plan["calls"] if "draws" in it and it["made"] >= first]
-        for call in filter(_may_change, fresh):
-            is_given = call["arguments"] is not None and _scalars_in(call["arguments"]) <= given
-            if draws and min(draws) <= call["made"] and not is_given:
-                yield call["target"]["name"]
-
-
-def _check_answered(run: CoordinationRecord, plan: dict[str, Any]) -> None:
-    """Raise `InvalidRequest` if only the operator can know whether the rerun would be right."""
-    answered, given = {*plan["allow"], *plan["keep"]}, _scalars_in(run.operations[0]["arguments"])
-    drawn = {it for one in _plans_in(plan) for it in _with_old_random_values(one, given)}
-    if names := sorted(_doubted_cleanup(plan) - answered):
-        problem = f"{note_on_cleanup(names)}: allow={names!r}"
-    elif names := sorted(drawn - set(plan["allow"])):
-        problem = (
-            "it needs its old random values to reach a completed call, so a call that runs again "
-            "could get an id or a code that it has already used; start a new run, or if no "
-            f"argument of these calls comes from a random value, rerun with allow={names!r}"
-        )
-    else:
-        return
-    raise InvalidRequest(f"the run '{plan['of']}' cannot be run again: {problem}")
+    calls = (it for one in _plans_in(plan) for it in one["calls"] if "is_cleanup" in it)
+    lasting = (it for it in calls if it["fate"] in ("reused", "repeated") and not _is_internal(it))
+    return {it["target"]["name"] for it in lasting if "is_read_only" not in it["target"]}
 
 
 def _planned(call: dict[str, Any]) -> PlannedStep:
@@ -358,10 +315,7 @@ async def plan_of(
     if (link := await find_link(workflows.internals.describe, run)) is not None:
         raise _was_rerun(run, link.metadata[ANSWER_KEY])
     await _check_unused(workflows, new_id)
-    inheritance = await _inheritance(workflows, run, answers)
-    if needs_answers:
-        _check_answered(run, inheritance)
-    return _plan(new_id, inheritance)
+    return _plan(new_id, await _inheritance(workflows, run, answers, needs_answers=needs_answers))
 
 
 def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
@@ -401,7 +355,6 @@ async def rerun(
             if tries.is_committed:
                 return
             await _check_unused(workflows, new_id)
-        _check_answered(run, inheritance)
         cleanup = sorted(_cleanup_in(inheritance))
         async with tries.transaction() as tx:
             start = {**_start_of(run, new_id, at), "rerun": inheritance}

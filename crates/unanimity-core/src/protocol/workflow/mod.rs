@@ -64,7 +64,7 @@ pub use history::{Call, History};
 pub use queueing::capacity::{Capacity, Reserver};
 pub use queueing::deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use queueing::joining::start_offsets;
-pub use rerun::{Answers, Original, children_of, digest_of, facts, plan};
+pub use rerun::{Answers, Original, check_answered, children_of, digest_of, facts, plan};
 pub use roles::Role;
 pub use status::{NEEDS_CODE, parked_in, running_outcome};
 pub use steps::failures::{FailedAttempt, Failures};

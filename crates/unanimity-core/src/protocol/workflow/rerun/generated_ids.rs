@@ -76,6 +76,12 @@ impl EarlierCall {
     fn may_hide_ids(&self) -> bool {
         self.arguments.is_none() || self.is_draft("")
     }
+
+    /// Whether it is a step that may change something, or a child that has called one.
+    fn makes_changes(&self) -> bool {
+        let has_one = self.child.as_ref().is_none_or(|it| it.calls.iter().any(Self::makes_changes));
+        has_one && self.may_change() && !self.is_internal()
+    }
 }
 
 impl Inheritance {
@@ -103,6 +109,21 @@ impl Inheritance {
         let is_hidden = call.may_hide_ids();
         (before().any(|it| !it.draws.ids.is_empty()) && (is_hidden || !own.digits.is_empty()))
             || (before().any(|it| it.draws.has_others) && (is_hidden || !own.scalars.is_empty()))
+    }
+
+    /// The changes that start afresh, but may have an argument from one of the old random values.
+    pub(super) fn with_old_draws(&self, arguments: &Value) -> Vec<&EarlierCall> {
+        let fresh = || self.calls.iter().filter(|it| it.fate.is_fresh_start() && !it.is_handled);
+        let Some(first) = fresh().map(|it| it.made).min().filter(|_| self.keeps_seed) else {
+            return Vec::new();
+        };
+        let draws = self.calls.iter().filter(|it| it.made >= first && !it.draws.is_empty());
+        let Some(drawn) = draws.map(|it| it.made).min() else { return Vec::new() };
+        let known = self.contents_before(first, arguments);
+        let has_own_value = |it: &&EarlierCall| {
+            it.arguments.is_none() || !Contents::of(it.arguments.iter(), &known).scalars.is_empty()
+        };
+        fresh().filter(|it| it.made >= drawn && it.makes_changes()).filter(has_own_value).collect()
     }
 
     /// Whether only required calls have ids that were generated from the event `first` on.

@@ -112,6 +112,15 @@ impl Progress {
         self.unused.range(key(0)..key(usize::MAX)).next().map(|it| it.3)
     }
 
+    /// Whether a call that only its position identifies would precede an equal, earlier one.
+    fn is_out_of_turn(&self, heir: &Inheritance, index: usize) -> bool {
+        let call = &heir.calls[index];
+        let key = |at| (call.target.name.clone(), call.digest.clone(), "".into(), at);
+        let is_expected = |it: &EarlierCall| !it.is_cleanup && !it.is_skipped;
+        call.is_positional()
+            && self.unused.range(key(0)..key(index)).any(|it| is_expected(&heir.calls[it.3]))
+    }
+
     fn claim(&mut self, heir: &Inheritance, index: usize, is_changed: bool) {
         let call = &heir.calls[index];
         for entry in Self::entries(heir, index) {
@@ -181,8 +190,9 @@ impl Workflow {
             let index = find(&digest).or_else(|| find(new.same_as.as_ref()?)).or(old);
             // A task that has overtaken another may have taken that one's item.
             let is_next = |it: usize| progress.find(&new, &heir.calls[it].digest, "") == Some(it);
-            let index =
-                index.filter(|it| !heir.calls[*it].needs_script || is_exact && is_next(*it));
+            let index = index
+                .filter(|it| !heir.calls[*it].needs_script || is_exact && is_next(*it))
+                .filter(|it| !progress.is_out_of_turn(heir, *it));
             let digest = index.map_or(digest, |it| heir.calls[it].digest.clone());
             self.admit(now, heir, Held { new, digest, index })?;
         }

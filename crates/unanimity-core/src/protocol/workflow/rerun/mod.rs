@@ -4,9 +4,9 @@
 //! makes new changes only after it has reached every effect of the original. If it cannot reach
 //! them all, it stops.
 //!
-//! `facts` reads the original's history, and `plan` adds the operator's answers. `matching`
-//! recognizes the original's calls and holds the others back, `script` repeats its events and
-//! times, and `stops` ends a rerun that cannot continue.
+//! `facts` reads the original's history, `plan` adds the operator's answers, and `questions` finds
+//! the missing ones. `matching` recognizes the original's calls and holds the others back, `script`
+//! repeats its events and times, and `stops` ends a rerun that cannot continue.
 //!
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
@@ -16,6 +16,7 @@ mod facts;
 mod generated_ids;
 mod matching;
 mod plan;
+mod questions;
 mod script;
 mod stops;
 
@@ -23,6 +24,7 @@ pub use facts::{Original, children_of, facts};
 pub(crate) use matching::Progress;
 pub use matching::digest_of;
 pub use plan::{Answers, plan};
+pub use questions::check_answered;
 
 use std::sync::Arc;
 
