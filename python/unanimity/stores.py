@@ -742,9 +742,9 @@ class RedisStore(NativeStore):
             With False, or with an older server, a crash of the server's machine can lose the most
             recently prepared and committed changes.
         may_lose_data: Whether a service may change a server that has no append-only file, which
-            is the default of Redis. Such a server loses committed changes if its process crashes,
-            while the other stores keep theirs. With False, the service rejects new requests that
-            would change such a server.
+            is the default of Redis, or that may evict any key. Such a server can lose committed
+            changes, while the other stores keep theirs. With False, the service rejects new
+            requests that would change such a server.
 
     Examples:
         >>> cache = RedisStore("redis://localhost:6379/0", "cache")
@@ -768,12 +768,13 @@ class RedisStore(NativeStore):
             raise ConfigError(f"prefix must be a str, got {prefix!r}")
         if not isinstance(may_lose_data, bool):
             raise ConfigError(f"may_lose_data must be True or False, got {may_lose_data!r}")
-        self._prefix, self._accepts_loss = prefix, may_lose_data
+        self._prefix = prefix
         native = self._create_native(
             name,
             url=checked_text(url, "url"),
             prefix=prefix,
             waits_for_disk=bool(waits_for_disk),
+            may_lose_data=may_lose_data,
         )
         super().__init__(native, name)
 

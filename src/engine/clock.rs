@@ -26,6 +26,10 @@ impl Clock {
         if first.wall + elapsed >= second.wall { first } else { second }
     }
 
+    pub(crate) fn started_at(&self) -> Timestamp {
+        self.wall
+    }
+
     pub(crate) fn now(&self) -> Timestamp {
         self.wall + clock::monotonic().saturating_duration_since(self.started)
     }

@@ -114,12 +114,6 @@ from .service_locks import ServiceLock
 from .shutdown import ServiceState, Shutdown
 from .streams import EventStreams
 from .transactions.block import Transaction
-from .transactions.lossy_stores import (
-    DurabilityCheck,
-    durability_checks,
-    forget_settings,
-    refusal_of_loss,
-)
 from .transactions.pending_rows import flush_async
 from .transactions.repairs import Repairs
 from .transactions.retry_attempts import IdLock, Retry
@@ -257,7 +251,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._unfinished_blocks: list[Block] = []
-        self._durability_checks: list[DurabilityCheck] = []
         self._has_reported_repeat = False
         self._draft_layers: dict[str, Any] = {}
         take_leases(self)
@@ -406,7 +399,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             await asyncio.shield(started)
         elif started.exception() is not None:
             self._started = self._coordinator = None
-            forget_settings(self.stores)
             return await self._ready()
         if self._repairs is None:
             self._repairs = Repairs(coordinator.repairs())
@@ -472,7 +464,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             self._collector_calls = CollectorCalls(self.metrics)
         if any(getattr(type(it), "_starts_without_stores", False) for it in self.stores.values()):
             self._settings["starts_without_stores"] = True
-        self._durability_checks[:] = durability_checks(self.stores)
         blocks = Blocks.at(self._journal_location())
         self._unfinished_blocks[:] = blocks.unfinished() if blocks else []
         self._settings["closed_stores"] = [
@@ -657,9 +648,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             enlisted = None if decider is None else decider[0]
             if (refusal := await refusal_of(self, blocks, request, enlisted)) is not None:
                 return self._note_refusal(request, refusal)
-        checks = self._durability_checks
-        if checks and (refusal := await refusal_of_loss(self, checks, request)) is not None:
-            return self._note_refusal(request, refusal)
         async with origin_of(self, request) as origin:
             future, active_id = origin.submit(self._submit, coordinator, request, decider)
             try:

@@ -47,8 +47,10 @@ _OVERRUN_REMEDY = "give its blocking calls a timeout, or restart the process"
 # The number of running threads that a group's attempts may have left behind.
 ABANDONED_MAX = 32
 
-# The engine reads this variable from the context of each request.
+# The engine reads these two variables from the context of each request.
 CURRENT: ContextVar[Attempt | None] = ContextVar("unanimity_attempt", default=None)
+IS_ERASING = ContextVar("unanimity_is_erasing", default=False)
+"""Set during an erasure, which also changes the stores that accept no new changes."""
 THREAD_ORIGIN: ContextVar[object] = ContextVar("unanimity_thread_origin", default=None)
 """The run for which this thread is working, or a weak reference to the attempt."""
 CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)

@@ -539,6 +539,8 @@ class PythonStore:
     """Whether the package's code interprets its operations."""
     place: str | None = None
     """Where it keeps its data, such as a collection. Only compared for equality."""
+    wrapped: tuple[NativeStore, ...] = ()
+    """The Redis stores that it is built on, which may object to new changes."""
     worker: object | None = None
     """If the store stands for a workflow: the object that runs its code."""
 
@@ -605,12 +607,23 @@ class PythonStore:
             needs_type=needs_type(store),
             is_built_in=fields_of(store).is_built_in,
             place=place,
+            wrapped=_redis_stores_in(store),
             is_native_subclass=(
                 isinstance(store, IStorageStore)
                 and isinstance(getattr(store, "_native", None), NativeStore)
                 and not store.is_volatile
             ),
         )
+
+
+def _redis_stores_in(store: object) -> tuple[NativeStore, ...]:
+    """Find the native object of a subclass or a proxy, and those in a wrapper's attributes."""
+    from .._values.masking.frame_secrets import attributes_of
+
+    inner = (it for it in attributes_of(store).values() if issubclass(type(it), IStorageStore))
+    found = [it for it in (store, *inner) if isinstance(it, IStorageStore)]
+    kinds = ((it, getattr(getattr(it, "_kind", None), "name", None)) for it in found)
+    return tuple(it._native for it, kind in kinds if kind == "redis")  # type: ignore[attr-defined]
 
 
 def needs_type(store: object) -> bool:

@@ -182,7 +182,8 @@ impl EngineState {
                 return self.join(core, key, submission);
             }
         }
-        let Some(mut submission) = core.check_fields(submission) else { return };
+        let Some(submission) = core.check_fields(submission) else { return };
+        let Some(mut submission) = core.unless_objected(submission) else { return };
         // Which manager a service has makes no difference to a request that relies on no lock.
         if let Some(message) = core.services.objection_to(&submission.request)
             && !(submission.origin.locks.is_empty()

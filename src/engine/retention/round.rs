@@ -156,7 +156,7 @@ impl Round {
         }
         // A repeat must find either the request or its tombstone at all times.
         let erased = found.iter().filter(|it| !is_empty(&it.request));
-        let tombstones = erased.filter_map(|it| it.request.to_tombstone(it.created_at));
+        let tombstones = erased.filter_map(|it| it.request.to_tombstone());
         self.record_all(tombstones.map(|it| (it, true)).collect()).await?;
         let count = self.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut removed = Removed { count, kept: Vec::new(), reserved: Vec::new() };

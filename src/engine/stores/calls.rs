@@ -90,8 +90,12 @@ impl EngineState {
         if call == TwoPhaseCall::Prepare {
             let request = Arc::clone(request);
             let point = store.clone();
+            let new = (!entry.origin.is_exempt).then(|| Arc::clone(&request));
             let reply = core.reply(move |core, vote: Vote| {
-                let vote = shorten_vote(vote);
+                let vote = match &new {
+                    Some(request) => core.vote_unless_objected(request, &point, shorten_vote(vote)),
+                    None => shorten_vote(vote),
+                };
                 failpoint::hit("after_ask", &failpoint_subject(call.as_str(), point.as_str()));
                 core.observe(stopwatch.as_ref(), two_phase_call(call, &point), (&vote).into());
                 core.post_input(key, Input::Voted { participant, vote });

@@ -1,4 +1,4 @@
-//! Calls the stores, and handles their outages, pauses, identities and outboxes.
+//! Calls the stores, and handles their outages, pauses, objections, identities and outboxes.
 
 pub(super) mod calls;
 pub(super) mod decision_copies;
@@ -6,6 +6,7 @@ pub(super) mod gathered_results;
 mod identities;
 pub(super) mod last_resource;
 pub(super) mod late_stores;
+mod objections;
 pub mod outages;
 pub mod outbox;
 pub(super) mod pauses;

@@ -212,12 +212,12 @@ def test_erase_finds_a_person_anywhere_in_a_history(journal: Journal, tmp_path: 
             if journal.kind == "file":
                 assert files_with_person(tmp_path) == []
             labelled = mentions.options(labels={"subject": PERSON})
-            await service.start_workflow(labelled, "elsewhere", id="message")
+            await service.start_workflow(labelled, "elsewhere", id="labelled")
             [left] = (await service.erase(PERSON, KEYS)).left
             assert "1 coordination still open" in left
 
     asyncio.run(main())
-    journal.assert_has_only("message", "nowhere")
+    journal.assert_has_only("labelled", "nowhere")
 
 
 def files_with_person(folder: Path) -> list[str]:

@@ -37,6 +37,7 @@ from unanimity._coordination.internals import Internals
 from unanimity._engine import Coordinator
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from user_code.staged_folder import Folder
+from tombstones import expire_tombstone
 from waiting import until
 
 MakeService = Callable[..., CoordinationService]
@@ -465,6 +466,7 @@ async def test_an_id_stays_in_use_until_a_store_that_was_left_out_has_forgotten_
                 for expected in ((2, [], ["remembered"]), (0, ["remembered"], [])):
                     assert await Internals(eraser).call_engine(Coordinator.remove, ids) == expected
             assert "ann" not in str([it.metadata for it in await service.history()])
+            await expire_tombstone(service, "plain")
         assert (await service.coordinate_transaction(request("plain", "left"))).success
         again = request("remembered", "right")
         again.operations[0]["value"] = 2

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tombstones import expire_tombstone
 from unanimity import CoordinationService, MemoryStore
 from unanimity._coordination.internals import Internals
 
@@ -24,6 +25,8 @@ async def test_another_service_does_not_remember_a_removed_transaction(tmp_path,
     async with new(MemoryStore()) as service, new(notes) as other:
         await put(service, "gone", "old")
         assert await Internals(service).call_engine(lambda it, done: it.remove(["gone"], done))
+        if then in ("repeat", "reuse"):
+            await expire_tombstone(service, "gone")
         if then == "list":
             assert not await ids(other)
         elif then == "repeat":

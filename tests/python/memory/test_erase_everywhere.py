@@ -9,6 +9,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 
+from tombstones import expire_tombstone
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -219,7 +220,7 @@ async def test_a_step_that_does_not_name_the_subject_is_removed_and_reported(
 @pytest.mark.parametrize(
     ("depth", "child_id"), [(0, None), (1, None), (1, "chosen"), (3, None), (3, "chosen")]
 )
-async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id):
+async def test_the_id_of_an_erased_run_starts_a_new_run_once_it_is_free(service, depth, child_id):
     async def result_for(subject, text):
         started = await service.start_workflow(relay, subject, text, depth, child_id, id="run")
         return await started.result()
@@ -231,6 +232,7 @@ async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id
     assert receipt.locations == ["store/cache/note", "journal/independent-9"]
     assert "her diary" not in (await service.history()).to_json()
     assert await service.describe("independent-9") is not None
+    await expire_tombstone(service, "run")
     assert await result_for("cy", "new") == "new"
     assert await service.stores["cache"].get("note") == "new"
 

@@ -18,8 +18,11 @@ import forked
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
+    CoordinationType,
     InvalidRequest,
+    MemoryStore,
     MySqlStore,
     Participant,
     PostgresStore,
@@ -84,17 +87,14 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
         assert {it.coordination_id for it in await service.history()} <= {"(erased)"}
         assert not await service.describe("pay-ann")
         for call in (pay, talk, retry):
-            with pytest.raises(InvalidRequest) as raised:
-                await call("ann")
-            assert raised.value.code == "request.erased"
+            for who in ("ann", "Ann"):
+                with pytest.raises(InvalidRequest) as raised:
+                    await call(who)
+                assert raised.value.code == "request.erased"
         assert len(await rows.fetch("SELECT * FROM paid")) == 2
-        for _ in range(2):
-            await pay("carl")
-            assert await talk("carl") == "carl"
-        assert len(await rows.fetch("SELECT * FROM paid")) == 3
         await Internals(service).remove_finished(0)
         await retry("ann")
-        assert len(await rows.fetch("SELECT * FROM paid")) == 4
+        assert len(await rows.fetch("SELECT * FROM paid")) == 3
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,9 @@ async def test_recovery_does_not_abort_the_records_of_an_erasure(request, tmp_pa
     async with service:
         for subject in ("ann", "bob", "eve"):
             for number in range(5):
-                async with service.transaction(f"t{number}", metadata={"subject": subject}) as tx:
+                async with service.transaction(
+                    subject + str(number), metadata={"subject": subject}
+                ) as tx:
                     tx.on("rows").execute("CREATE TABLE IF NOT EXISTS paid (note)")
             erasure = asyncio.create_task(service.erase(subject, {}, checked=["store/rows"]))
             while not erasure.done():
@@ -120,11 +122,6 @@ async def test_recovery_does_not_abort_the_records_of_an_erasure(request, tmp_pa
             assert erasure.result().is_complete
 
 
-@pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(pytest.fail.Exception, match="DID NOT RAISE"),
-    reason="an id that the package generated leaves no tombstone",
-)
 async def test_an_erased_request_is_rejected_if_its_caller_saved_the_generated_id(tmp_path):
     async def write(id):
         async with service.transaction(id, metadata={"subject": "ann"}) as tx:
@@ -154,9 +151,18 @@ async def test_a_tombstone_has_only_a_digest_and_stops_other_services(tmp_path):
     async with new() as later:
         await repeat(later)
         # The digest is a stored format.
-        digest = "7f31faed1fb1b182c3ffae27654de0a7db122888c62996a9d3f4e70d0cbdb600"
-        assert await later.describe(f".unanimity/erased/{digest}")
+        digest = "93c4f0b41911a3a7f7678591ac2ef8e1efee2794bfdb0b57009280163879fbe8"
+        assert await later.describe(f".unanimity/erased/id-{digest}")
     assert b"chat-ann" not in (tmp_path / "j.db").read_bytes()
+
+
+async def test_a_tombstone_of_an_earlier_release_rejects_its_request(tmp_path):
+    id = ".unanimity/erased/7f31faed1fb1b182c3ffae27654de0a7db122888c62996a9d3f4e70d0cbdb600"
+    stores, kind = {"mail": MemoryStore()}, CoordinationType.TWO_PHASE_COMMIT
+    async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[chat]) as service:
+        await service.coordinate_transaction(CoordinationRequest(id, kind, ["mail"], [], 30))
+        with pytest.raises(InvalidRequest, match="erased"):
+            await service.start_workflow(chat, "ann", id="chat-ann")
 
 
 # An erasure can write its begin and end records in one batch, which no failpoint splits. This

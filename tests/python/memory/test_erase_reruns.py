@@ -13,6 +13,7 @@ import pytest
 from clusters.cluster_service import ClusterService
 from rerun_features import until_recorded
 from servers.server_places import free_ports
+from tombstones import expire_tombstone
 from unanimity import CoordinationService, InvalidRequest, SqliteStore, durable
 from unanimity._coordination.internals import Internals
 from unanimity._governance.erasure.person import Person
@@ -181,8 +182,8 @@ async def test_the_rerun_of_an_earlier_run_with_the_same_id_is_kept(service) -> 
     async with service:
         await fail(service, "nowhere", "first", "second")
         await Internals(service).call_engine(lambda it, future: it.remove(["first"], future))
+        await expire_tombstone(service, "first")
         kept = await ids_in(service)
-        # The removal has left a tombstone, so the id is free only for different work.
         await fail(service, "result", "first", "other", note="again")
         assert (await erase(service)).left == []
         assert await ids_in(service) == kept and "second" in kept

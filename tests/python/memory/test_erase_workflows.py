@@ -16,6 +16,7 @@ import pytest
 from clusters.cluster_service import ClusterService
 from servers.server_places import free_ports
 from suite import seed
+from tombstones import expire_tombstone
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -328,6 +329,7 @@ async def test_senders_that_may_be_about_others_are_listed_until_reviewed(new_se
         await send_secret(service, "earlier", "own")
         await complete(service, "own")
         await Internals(service).call_engine(Coordinator.remove, ["own"])
+        await expire_tombstone(service, "own")
         async with service.transaction("start") as tx:
             tx.start_workflow(mention, "published", "a secret", id="own")
         await service.start_workflow(mention, "nowhere", "bob", id="other")

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,7 @@ from unanimity import (
     UnanimityError,
     durable,
 )
-from unanimity.stores import FileStore, RedisStore
+from unanimity.stores import FileStore, RedisStore, SqliteStore
 from unanimity.testing import faults
 from waiting import until
 
@@ -127,7 +129,6 @@ def test_a_misconfigured_server_is_rejected(make_service: Make) -> None:
 
     for settings, part in [
         (("--cluster-enabled", "yes", "--cluster-port", str(free_port())), "Redis Cluster"),
-        (("--maxmemory-policy", "allkeys-lru"), "noeviction"),
         (("--replicaof", "127.0.0.1", str(free_port())), "the primary"),
     ]:
         with RedisServer(*settings) as server:
@@ -137,6 +138,21 @@ def test_a_misconfigured_server_is_rejected(make_service: Make) -> None:
 
 
 NO_LOG = ("--appendonly", "no")
+
+
+class Subclass(RedisStore):
+    async def commit_transaction(self, transaction_id):
+        return await super().commit_transaction(transaction_id)
+
+
+class Wrapper:
+    def __init__(self, url):
+        self.inner = RedisStore(url)
+
+    def __getattr__(self, name):
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.inner, name)
 
 
 def change(id, kind=CoordinationType.TWO_PHASE_COMMIT, stores=("cache", "papers")):
@@ -149,28 +165,35 @@ def change(id, kind=CoordinationType.TWO_PHASE_COMMIT, stores=("cache", "papers"
 @pytest.mark.parametrize(
     "kind", [it for it in CoordinationType if it is not CoordinationType.EVENT_SOURCING]
 )
-async def test_a_server_without_a_log_gets_no_new_change_until_it_has_one(kind, tmp_path):
-    with RedisServer(*NO_LOG) as server:
-        stores = {"cache": RedisStore(server.url()), "papers": FileStore(tmp_path / "papers")}
+@pytest.mark.parametrize(
+    ("make", "setting", "lossy", "safe"),
+    [
+        (RedisStore, "appendonly", "no", "yes"),
+        (RedisStore, "maxmemory-policy", "allkeys-lru", "noeviction"),
+        (Wrapper, "appendonly", "no", "yes"),
+        pytest.param(Subclass, "appendonly", "no", "yes", marks=pytest.mark.long),
+    ],
+)
+async def test_a_lossy_server_gets_no_new_change_until_it_is_corrected(
+    kind, make, setting, lossy, safe, tmp_path
+):
+    with RedisServer(f"--{setting}", lossy) as server:
+        stores = {"cache": make(server.url()), "papers": FileStore(tmp_path / "papers")}
         async with (
             JournalEventBus(tmp_path / "bus.db") as bus,
             CoordinationService(stores, event_bus=bus, journal=tmp_path / "journal.db") as service,
         ):
             refused = await service.coordinate_transaction(change("a", kind))
             assert (refused.outcome, refused.code) == (Outcome.REFUSED, "store.paused")
-            assert "appendonly yes" in refused.error_message
+            assert setting in refused.error_message and safe in refused.error_message
             assert "may_lose_data=True" in refused.error_message
             assert [await it.get("a") for it in stores.values()] == [None, None]
             assert (await service.coordinate_transaction(change("b", kind, ["papers"]))).success
             async with service.transaction() as tx:
-                tx.on("cache").check("a", exists=False)
+                tx.add("cache", "check", key="a", exists=False)
                 tx.on("papers").put("c", "x")
-
-            async def is_accepted():
-                return (await service.coordinate_transaction(change("a", kind))).success
-
-            server.ask("CONFIG", "SET", "appendonly", "yes")
-            await until(is_accepted, "the service has noticed the setting")
+            server.ask("CONFIG", "SET", setting, safe)
+            assert (await service.coordinate_transaction(change("a", kind))).success
             await service.wait_for("a", timeout=30)
             assert await stores["cache"].get("a") == b"x"
 
@@ -219,19 +242,55 @@ async def test_without_a_log_an_open_run_finishes_and_a_new_one_waits(tmp_path):
             later = await service.start_workflow(put_on_message)
             await service.send(later.id, "go")
             await until(lambda: service._refusals.report()["latest"])
+        async with opened() as service:
+            await until(lambda: service._refusals.report()["latest"], "it waits after a restart")
             assert server.values(later.id) == {}
             server.ask("CONFIG", "SET", "appendonly", "yes")
             assert (await service.wait_for(later.id, 60)).success
 
 
-async def test_a_service_starts_once_the_eviction_policy_is_corrected():
-    with RedisServer("--maxmemory-policy", "allkeys-lru") as server:
-        service = CoordinationService({"cache": RedisStore(server.url())}, journal="memory:")
-        with pytest.raises(UnanimityError, match="allkeys-lru"):
-            await service.start()
-        server.ask("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
-        async with service:
-            assert (await service.coordinate_transaction(change("a", stores=["cache"]))).success
+async def test_a_transaction_is_aborted_if_the_server_returns_without_a_log(tmp_path):
+    with RedisServer() as server:
+        stores = {"cache": RedisStore(server.url()), "papers": FileStore(tmp_path / "papers")}
+        async with CoordinationService(stores, journal="memory:") as service:
+            assert (await service.coordinate_transaction(change("a"))).success
+            server.ask("CONFIG", "SET", "appendonly", "no")
+            server.ask("CLIENT", "KILL", "TYPE", "normal")
+            for id in "bcd":
+                result = await service.coordinate_transaction(change(id))
+                assert not result.success
+            assert result.code == "store.paused"
+            assert [await it.get(id) for it in stores.values() for id in "bcd"] == [None] * 6
+
+
+async def test_without_a_log_an_operation_may_follow_the_commit(tmp_path):
+    with RedisServer(*NO_LOG) as server:
+        stores = {"cache": RedisStore(server.url()), "papers": FileStore(tmp_path / "papers")}
+        async with CoordinationService(stores, journal="memory:") as service:
+            operations = [put("a", "x", "papers"), put("a", "x", after_commit=True)]
+            work = request("a", *stores, operations=operations)
+            assert (await service.coordinate_transaction(work)).success
+            await until(lambda: server.values("a"))
+
+
+async def test_without_a_log_an_outbox_waits_and_an_erasure_does_not(tmp_path, caplog):
+    with RedisServer(*NO_LOG) as server:
+        rows = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
+        stores = {"cache": RedisStore(server.url()), "rows": rows}
+        async with CoordinationService(stores, journal="memory:") as service:
+            async with service.transaction() as tx:
+                tx.on(rows).execute("CREATE TABLE notes AS SELECT 'a' AS id, 'ann' AS subject")
+            server.ask("SET", "a", "x")
+            await service.erase("ann", {"rows": "notes.id", "cache": "{}"})
+            assert server.values("a") == {}
+            with closing(sqlite3.connect(tmp_path / "rows.db")) as connection, connection:
+                connection.execute("DELETE FROM notes")
+                async with rows.after_commit(connection, "later") as later:
+                    later.on("cache").put("b", "x")
+            await until(lambda: "accepts no new changes" in caplog.text)
+            assert server.values("b") == {}
+            server.ask("CONFIG", "SET", "appendonly", "yes")
+            await until(lambda: server.values("b"))
 
 
 def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:

@@ -42,6 +42,7 @@ from unanimity.stores import (
     SqlStore,
 )
 from unanimity.testing import faults
+from tombstones import expire_tombstone
 from waiting import until
 
 SECONDS = float(os.environ.get("UNANIMITY_FAULT_SECONDS") or 6)
@@ -132,6 +133,7 @@ async def test_a_read_waits_for_a_transaction_that_reuses_an_id() -> None:
         async with service.transaction("the-change") as tx:
             tx.add("free", "put", key="other", value="old")
         await Internals(service).call_engine(lambda it, done: it.remove(["the-change"], done))
+        await expire_tombstone(service, "the-change")
         writing = await world.half_written()
         with pytest.raises(LockTimeout):
             await service.read(world.look, timeout_seconds=0.05)
@@ -149,6 +151,7 @@ async def test_a_read_waits_if_another_service_reuses_an_id(kind, tmp_path, post
             tx.add("free", "put", key="other", value="old")
         call = Internals(reader).call_engine
         await until(lambda: call(lambda it, done: it.remove(["the-change"], done)))
+        await expire_tombstone(reader, "the-change")
         async with world.service:
             writing = await world.half_written()
             with pytest.raises(LockTimeout):

@@ -85,11 +85,6 @@ async def test_an_erased_run_is_rejected_with_its_transaction_and_a_new_id_works
 
 
 @pytest.mark.long
-@pytest.mark.xfail(
-    strict=True,
-    raises=pytest.fail.Exception,
-    reason="a tombstone has the digest of the recorded arguments, which a remote start cannot bind",
-)
 @pytest.mark.parametrize("workflows", list(permutations([order, durable.remote("order")])))
 async def test_an_erased_run_is_rejected_if_only_one_start_is_remote(
     service: CoordinationService, workflows: tuple[Any, Any]

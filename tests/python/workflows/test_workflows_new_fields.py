@@ -86,11 +86,6 @@ async def test_a_rerun_reuses_a_remote_child(release):
         assert len([it async for it in service.list_workflows(ship)]) == 1
 
 
-@pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(pytest.fail.Exception, match="DID NOT RAISE"),
-    reason="erasure keeps only a digest, which a new field changes",
-)
 @pytest.mark.parametrize("release", ["dataclass"], indirect=True)
 async def test_an_erased_start_is_not_repeated(tmp_path, release):
     for_ann = ship.options(id="order-7", labels={"subject": "ann"})

@@ -1,13 +1,14 @@
 //! What a journal keeps of a request with personal data, before and after an erasure.
 //!
-//! A *tombstone* is an empty transaction whose id has the digest of an erased request. Until
-//! retention removes it, the journal rejects the begin of a request with that digest. Invariant:
-//! the digest is a stored format, and a rule on which the nodes of a cluster must agree.
+//! A *tombstone* is an empty transaction whose id has the digest of an erased request's id.
+//! Until retention removes it, the journal rejects every begin with that id, because a release can
+//! change what a redelivered request contains. Invariant: the digest is a stored format, and a rule
+//! on which the nodes of a cluster must agree.
 
 use std::borrow::Cow;
 
 use super::ids::{CoordinationId, StoreName};
-use super::notes::{ORIGINAL_KEY, RUN_KEY, WORKFLOWS_STORE, is_internal_key};
+use super::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY, WORKFLOWS_STORE, is_internal_key};
 use super::operation::Operation;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use super::time::Timestamp;
@@ -86,9 +87,9 @@ impl CoordinationRequest {
         Some(event)
     }
 
-    /// The digest for this request's tombstone. It leaves out what a memory has added, because that
+    /// The digest in the tombstones of 0.5.0. It leaves out what a memory has added, because that
     /// depends on the erased facts.
-    fn digest(&self) -> String {
+    fn former_digest(&self) -> String {
         let mut parts = vec![Value::from(self.id.as_str()), Value::from(self.kind.as_str())];
         // A function is repeated by its id alone: its operations and its result may differ.
         if self.has_own_result() {
@@ -109,22 +110,38 @@ impl CoordinationRequest {
         Value::List(parts).digest()
     }
 
-    /// The id of the tombstone for a request that began at `at`, if a caller can repeat it.
-    pub fn tombstone_id(&self, at: Timestamp) -> Option<CoordinationId> {
-        let is_internal = self.id.is_generated(at)
-            || self.id.is_tombstone()
+    /// The id of this request's tombstone, if a caller can repeat the request.
+    fn tombstone_id(&self) -> Option<CoordinationId> {
+        let is_note = self.metadata.get(ERASURE_NOTE_KEY).is_some();
+        let digest =
+            (!is_note && !self.is_internal()).then(|| Value::from(self.id.as_str()).digest())?;
+        CoordinationId::new(&format!("{TOMBSTONE_PREFIX}id-{digest}")).ok()
+    }
+
+    /// The ids of the tombstones that reject this request at `at`, in either format.
+    pub fn tombstone_ids(&self, at: Timestamp) -> impl Iterator<Item = CoordinationId> + use<> {
+        let may_have_former = !self.is_internal() && !self.id.is_generated(at);
+        let former = may_have_former.then(|| format!("{TOMBSTONE_PREFIX}{}", self.former_digest()));
+        // An erasure may record an empty transaction under the id, until its stores are cleared.
+        let is_empty = self.operations.is_empty() && self.metadata == Value::Map(Vec::new());
+        self.tombstone_id()
+            .filter(|_| !is_empty)
+            .into_iter()
+            .chain(former.and_then(|id| CoordinationId::new(&id).ok()))
+    }
+
+    fn is_internal(&self) -> bool {
+        self.id.is_tombstone()
             || self.is_dispatcher()
             || self.root.is_some()
-            || [RUN_KEY, ORIGINAL_KEY].into_iter().any(|key| self.metadata.get(key).is_some());
-        let id = (!is_internal).then(|| format!("{TOMBSTONE_PREFIX}{}", self.digest()))?;
-        CoordinationId::new(&id).ok()
+            || [RUN_KEY, ORIGINAL_KEY].into_iter().any(|key| self.metadata.get(key).is_some())
     }
 
     /// The tombstone with that id.
-    pub fn to_tombstone(&self, at: Timestamp) -> Option<Self> {
+    pub fn to_tombstone(&self) -> Option<Self> {
         let inbox = StoreName::new(WORKFLOWS_STORE).ok().filter(|_| self.is_workflow_run());
         let stores = inbox.iter().chain(&self.stores).take(1).cloned().collect();
-        Some(self.emptied(self.tombstone_id(at)?, stores))
+        Some(self.emptied(self.tombstone_id()?, stores))
     }
 
     /// A transaction with this id and these stores, and none of this request's content.

@@ -110,6 +110,16 @@ pub trait Caller: Any + Send + Sync {
     fn is_gone(&self) -> bool {
         false
     }
+
+    /// The coordination whose step or function has made this request, if any.
+    fn step_of(&self) -> Option<&CoordinationId> {
+        None
+    }
+
+    /// Whether the request is part of an erasure.
+    fn is_erasing(&self) -> bool {
+        false
+    }
 }
 
 /// See [`Caller`].
@@ -432,6 +442,17 @@ pub trait Participant: Send + Sync {
     /// because it may have prepared something.
     fn prepare_outage(&self) -> Option<String> {
         None
+    }
+
+    /// Why the store should get no new changes, by the settings that its server had when it last
+    /// read them, and what to do about it. Performs no I/O. The engine decides what is new.
+    fn objection(&self) -> Option<String> {
+        None
+    }
+
+    /// Reads the settings for [`Participant::objection`] again.
+    fn review_settings(&self, reply: StoreReply<()>) {
+        reply.send(Ok(()));
     }
 
     /// Whether every operation must have a `type`.

@@ -50,6 +50,9 @@ pub(crate) struct Caller {
     /// The ids of the operations whose checks have failed.
     pub(crate) failed_checks: Mutex<Vec<String>>,
     is_gone: AtomicBool,
+    /// The coordination whose step has made the request.
+    pub(crate) step_of: Option<CoordinationId>,
+    pub(crate) is_erasing: bool,
 }
 
 impl participants::Caller for Caller {
@@ -64,12 +67,29 @@ impl participants::Caller for Caller {
     fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::SeqCst)
     }
+
+    fn step_of(&self) -> Option<&CoordinationId> {
+        self.step_of.as_ref()
+    }
+
+    fn is_erasing(&self) -> bool {
+        self.is_erasing
+    }
 }
 
 impl Caller {
     pub(crate) fn new(context: Py<PyAny>, operations: Vec<Py<PyAny>>) -> Self {
         let (cause, results, failed_checks, is_gone) = Default::default();
-        Self { context, operations, cause, results, failed_checks, is_gone }
+        Self {
+            context,
+            operations,
+            cause,
+            results,
+            failed_checks,
+            is_gone,
+            step_of: None,
+            is_erasing: false,
+        }
     }
 
     pub(crate) fn of(attachment: Option<&Attachment>) -> Option<&Self> {

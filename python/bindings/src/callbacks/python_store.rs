@@ -21,7 +21,7 @@ use unanimity::participants::result_reference::resolve_call;
 use unanimity::participants::workflows::WorkflowWorker;
 use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
-    ParticipantError, PrepareCall, SUBCLASS_IDENTITY, barrier,
+    ParticipantError, PrepareCall, SUBCLASS_IDENTITY, StoreReply, barrier,
 };
 use unanimity::protocol::token_floor::TokenFloor;
 
@@ -30,6 +30,7 @@ use crate::callbacks::call::{
     Argument, CallReply, MakeArguments, Method, ReplyFn, is_result_needed,
 };
 use crate::observe::traces::{TracedCall, Traces};
+use crate::stores::native::NativeStore;
 use crate::threading::bridge::Shared;
 use crate::workflows::PythonWorker;
 
@@ -63,6 +64,8 @@ pub(crate) struct PythonStore {
     numbers_operations: bool,
     /// Whether it overrides methods of a durable native store.
     is_native_subclass: bool,
+    /// The native stores that it is built on, whose objections are its own.
+    wrapped: Vec<Arc<dyn Participant>>,
     needs_type: bool,
     /// Whether the package's code interprets its operations.
     is_built_in: bool,
@@ -90,8 +93,10 @@ impl PythonStore {
         let cancel =
             Method::new(bridge, adapter.getattr("cancel")?.unbind(), true, &owner, "cancel");
         let worker = Some(adapter.getattr("worker")?).filter(|it| !it.is_none());
+        let wrapped: Vec<Py<NativeStore>> = adapter.getattr("wrapped")?.extract()?;
         Ok(Self {
             traces,
+            wrapped: wrapped.iter().map(|it| Arc::clone(&it.get().store)).collect(),
             prepare: method("prepare_transaction"),
             commit: method("commit_transaction"),
             abort: method("abort_transaction"),
@@ -215,6 +220,17 @@ impl Participant for PythonStore {
 
     fn prepare_outage(&self) -> Option<String> {
         self.prepare.as_ref()?.health.outage()
+    }
+
+    fn objection(&self) -> Option<String> {
+        self.wrapped.iter().find_map(|it| it.objection())
+    }
+
+    fn review_settings(&self, reply: StoreReply<()>) {
+        match self.wrapped.iter().find(|it| it.objection().is_some()) {
+            Some(store) => store.review_settings(reply),
+            None => reply.send(Ok(())),
+        }
     }
 
     fn needs_type(&self) -> bool {

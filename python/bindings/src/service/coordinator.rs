@@ -765,13 +765,20 @@ impl Coordinator {
     }
 }
 
-/// Whether this context belongs to a step that is still running, so that a coordination requested
+/// The step that this context belongs to, if it is still running, so that a coordination requested
 /// in it is nested.
-fn is_in_step(context: &Bound<'_, PyAny>) -> PyResult<bool> {
+fn step_in<'py>(context: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyAny>>> {
     static CURRENT: Class = Class::new("unanimity._runtime.attempt", "CURRENT");
     let py = context.py();
     let step = context.call_method1(intern!(py, "get"), (CURRENT.get(py)?,))?;
-    Ok(!step.is_none() && !step.getattr(intern!(py, "is_over"))?.is_truthy()?)
+    let is_running = !step.is_none() && !step.getattr(intern!(py, "is_over"))?.is_truthy()?;
+    Ok(is_running.then_some(step))
+}
+
+fn is_in_erasure(context: &Bound<'_, PyAny>) -> PyResult<bool> {
+    static IS_ERASING: Class = Class::new("unanimity._runtime.attempt", "IS_ERASING");
+    let py = context.py();
+    context.call_method1(intern!(py, "get"), (IS_ERASING.get(py)?,))?.is_truthy()
 }
 
 impl Coordinator {
@@ -807,8 +814,14 @@ impl Coordinator {
         if let Some(first) = parts.operations.iter().position(is_after_commit) {
             operations.truncate(first);
         }
-        let is_nested = is_in_step(context.bind(py))?;
-        let attachment: Attachment = Arc::new(Caller::new(context, operations));
+        let (step, is_erasing) = (step_in(context.bind(py))?, is_in_erasure(context.bind(py))?);
+        let (is_nested, mut caller) = (step.is_some(), Caller::new(context, operations));
+        if let Some(step) = step {
+            let id: Option<String> = step.getattr(intern!(py, "coordination_id"))?.extract()?;
+            caller.step_of = id.and_then(|id| CoordinationId::new(&id).ok());
+        }
+        caller.is_erasing = is_erasing;
+        let attachment: Attachment = Arc::new(caller);
         let waiter = self.waiter(future, Some(Arc::clone(&attachment)));
         let mut deciding = None;
         if let Some((store, callable)) = enlisted {

@@ -38,7 +38,7 @@ use crate::values::convert::{from_value, to_value, value_or};
 /// A built-in store. A method that this kind of store does not support raises an error.
 #[pyclass(frozen)]
 pub(crate) struct NativeStore {
-    store: Arc<dyn Participant>,
+    pub(crate) store: Arc<dyn Participant>,
     name: String,
     attached: Mutex<bool>,
     leases: Arc<Mutex<usize>>,

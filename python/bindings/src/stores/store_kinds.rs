@@ -45,6 +45,7 @@ settings! {
         url: String,
         prefix: String,
         waits_for_disk: bool,
+        may_lose_data: bool,
     }
 }
 
@@ -100,7 +101,7 @@ pub(crate) fn make(
             let given: Redis = settings.extract()?;
             let (prefix, waits) = (&given.prefix, given.waits_for_disk);
             let store = RedisStore::new(&given.url, name, prefix, waits, runtime::handle(None)?);
-            Arc::new(store.map_err(refused)?)
+            Arc::new(store.map_err(refused)?.may_lose_data(given.may_lose_data))
         }
         _ => return Err(errors::config(py, format!("unknown store kind {kind:?}"))),
     })

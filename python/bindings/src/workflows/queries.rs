@@ -91,10 +91,10 @@ impl Runs {
             .ask(py, future, plain, |engine, reply| engine.has_worker(workflow, warns, reply))
     }
 
-    /// The id of the tombstone with which the journal would reject a request now.
-    fn tombstone_id(&self, request: &Bound<'_, PyAny>) -> PyResult<Option<String>> {
+    /// The ids of the tombstones with which the journal would reject a request now.
+    fn tombstone_ids(&self, request: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
         let now = self.engine.get(request.py())?.run_time();
-        Ok(request_of(request)?.tombstone_id(now).map(|id| id.to_string()))
+        Ok(request_of(request)?.tombstone_ids(now).map(|id| id.to_string()).collect())
     }
 
     fn keep_place(

@@ -6,17 +6,15 @@ back the requests in outboxes, whose callers can no longer be told.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from ..._base.formatting import enum_value
 from ..._base.log import logger
 from ..._base.paths import exists
 from ..._engine import RUN_KEY, check_request
 from ..._exceptions import InvalidRequest
-from ..._runtime.attempt import calling_attempt
+from ..._runtime.attempt import IS_ERASING, calling_attempt
 from ..._runtime.bridge import in_thread
 from ..._types import (
     CoordinationRequest,
@@ -31,16 +29,6 @@ if TYPE_CHECKING:
     from ..service import ServiceCore
 
 _LOG = logger("unanimity")
-IS_ERASING = ContextVar("unanimity_is_erasing", default=False)
-"""Set during an erasure, which must not wait for an operator, and lists the exports."""
-
-
-class Closure(NamedTuple):
-    """Stores that accept no changes from work that began after the time `since`."""
-
-    stores: Sequence[str]
-    since: float
-    message: str
 
 
 async def export(files: Blocks) -> None:
@@ -58,18 +46,7 @@ async def refusal_of(
 ) -> CoordinationResult | None:
     """Return the result of a request that must not begin. Drops deleted exports from `blocks`."""
     blocks[:] = [it for it in blocks if any(map(exists, it.paths))]
-    closures = [Closure(it.stores, it.exported_at, f"{it.problem}; {it.remedy}") for it in blocks]
-    return await refusal_if_new(service, closures, request, enlisted)
-
-
-async def refusal_if_new(
-    service: ServiceCore,
-    closures: list[Closure],
-    request: CoordinationRequest,
-    enlisted: str | None,
-) -> CoordinationResult | None:
-    """Reject a request that would change a closed store, unless it belongs to earlier work."""
-    if IS_ERASING.get():
+    if not blocks or IS_ERASING.get():
         return None
     try:
         check_request(request)
@@ -77,13 +54,13 @@ async def refusal_if_new(
         # The engine says what is wrong with it.
         return None
     id, changed = request.coordination_id, {enlisted, *await _changed_stores(service, request)}
-    if not (met := [it for it in closures if not changed.isdisjoint(it.stores)]):
+    if not (met := [it for it in blocks if not changed.isdisjoint(it.stores)]):
         return None
     if await service._describe(id) is not None:
         return None
-    if await _start_of_caller(service) < min(it.since for it in met):
+    if await _start_of_caller(service) < min(it.exported_at for it in met):
         return None
-    message, stores = met[0].message, list(request.participating_stores)
+    message, stores = f"{met[0].problem}; {met[0].remedy}", list(request.participating_stores)
     return CoordinationResult(
         *(id, False, TransactionState.FAILED, message, 0, stores, 0, 0, "store.paused"),
         failure=Failure("outage", is_temporary=True),

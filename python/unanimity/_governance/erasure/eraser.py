@@ -29,9 +29,9 @@ from ..._base.paths import exists
 from ..._base.workflow_names import INBOX_STORE
 from ..._coordination.internals import Internals
 from ..._coordination.older.blocks import Blocks
-from ..._coordination.older.closed_stores import IS_ERASING
 from ..._engine import Coordinator, changes_in
 from ..._exceptions import InvalidRequest, LockTimeout, StoreError, UnanimityError
+from ..._runtime.attempt import IS_ERASING
 from ..._runtime.bridge import in_thread
 from ..._stores.sql.outbox import delete_intent, read_intents
 from ..._stores.staged.duties import StagedDuties

@@ -312,9 +312,10 @@ class Workflows:
             is_same_run = self._is_call(record, workflow, call["arguments"])
             return IdUse.SAME_CALL if is_same_run else IdUse.OTHER_WORK
         # An erasure writes the tombstone before it removes the run, so one read finds it.
-        tombstone = self.runs.tombstone_id(request)
-        is_erased = tombstone is not None and await self.internals.describe(tombstone) is not None
-        return IdUse.ERASED if is_erased else IdUse.FREE
+        for tombstone in self.runs.tombstone_ids(request):
+            if await self.internals.describe(tombstone) is not None:
+                return IdUse.ERASED
+        return IdUse.FREE
 
     def _is_call(
         self,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::address::Address;
 use super::script::{ScriptCall, ScriptResponse};
 use super::sentinel::ServerAddress;
-use super::settings::{Durability, Settings};
+use super::settings::{self, Durability, Settings};
 use super::sync::Syncer;
 use super::{handshake, rights};
 use crate::base::sync::lock;
@@ -83,7 +83,7 @@ impl CallError {
 #[derive(Clone)]
 pub(super) struct OpenConnection {
     pub(super) connection: MultiplexedConnection,
-    pub(super) settings: Arc<Settings>,
+    settings: Arc<Settings>,
     hashes: Arc<Vec<String>>,
     number: u64,
     /// The server's address, if it came from Sentinels.
@@ -171,11 +171,6 @@ impl SharedConnection {
     ) -> Result<ScriptResponse, CallError> {
         let hash = script_call.script as usize;
         let live = self.ready(by).await?;
-        if script_call.script.begins()
-            && let Some(reason) = &live.settings.refusal
-        {
-            return Err(CallError::Refused(format!("{}: {reason}", self.label)));
-        }
         let command = script_call.command(live.hashes.get(hash).map(String::as_str));
         match self.send(&live, &command, by).await {
             Err(CallError::Refused(message)) if message.contains("NOSCRIPT") => {
@@ -195,6 +190,17 @@ impl SharedConnection {
             }
             answer => answer,
         }
+    }
+
+    /// Repeats the handshake if the store's objection to the server has changed.
+    pub(super) async fn review_settings(&self, by: Instant) -> Result<(), CallError> {
+        let live = self.ready(by).await?;
+        let info = handshake::text(&self.send(&live, &redis::cmd("INFO"), by).await?);
+        if settings::objection(&settings::fields(&info)) != live.settings.objection {
+            self.discard(&live).await;
+            self.ready(by).await?;
+        }
+        Ok(())
     }
 
     /// Returns a connection that has responded recently.

@@ -64,6 +64,8 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay between checks on a server that is loading its data.
 const LOADING_PAUSE: Duration = Duration::from_millis(100);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request waits this long for the server's current settings.
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keeps deadlines from overflowing the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 
@@ -71,6 +73,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365);
 pub struct RedisStore {
     inner: Arc<Inner>,
     handle: Handle,
+    accepts_loss: bool,
 }
 
 struct Inner {
@@ -105,7 +108,13 @@ impl RedisStore {
             scope: Mutex::new(None),
             denials: Denials::default(),
         };
-        Ok(Self { inner: Arc::new(inner), handle })
+        Ok(Self { inner: Arc::new(inner), handle, accepts_loss: false })
+    }
+
+    /// Sets whether a service may change a server that evicts any key or has no append-only file.
+    #[must_use]
+    pub fn may_lose_data(self, accepts_loss: bool) -> Self {
+        Self { accepts_loss, ..self }
     }
 
     /// How durable responses are, according to the server's settings at the last connection. `None`
@@ -153,10 +162,6 @@ impl Inner {
             }
             tokio::time::sleep(LOADING_PAUSE).await;
         }
-        let refusal = self.connection.settings().and_then(|settings| settings.refusal.clone());
-        if let Some(reason) = refusal {
-            return Err(self.error("use", &format!("{}: {reason}", self.connection.label)));
-        }
         Ok(())
     }
 
@@ -186,6 +191,23 @@ impl Participant for RedisStore {
 
     fn missing_for(&self, kind: CoordinationType) -> Option<&'static str> {
         barrier::missing_for(kind)
+    }
+
+    fn objection(&self) -> Option<String> {
+        let settings = self.inner.connection.settings().filter(|_| !self.accepts_loss)?;
+        let (problem, server) = (settings.objection.as_ref()?, &self.inner.connection.label);
+        Some(format!(
+            "the Redis server {server} {problem}; or pass may_lose_data=True to RedisStore if its \
+             data may be lost"
+        ))
+    }
+
+    fn review_settings(&self, reply: StoreReply<()>) {
+        let inner = self.inner.clone();
+        self.handle.spawn_boxed(async move {
+            let read = inner.connection.review_settings(deadline(REVIEW_TIMEOUT)).await;
+            reply.send(read.map_err(|error| inner.error("read the settings of", &error.message())));
+        });
     }
 
     fn can_compensate(&self, operation: &Operation) -> bool {

@@ -28,11 +28,6 @@ macro_rules! source {
 impl Script {
     pub(super) const ALL: [Self; 4] = [Self::Prepare, Self::Commit, Self::Abort, Self::Step];
 
-    /// Whether the script starts new work, as opposed to committing or aborting existing work.
-    pub(super) fn begins(self) -> bool {
-        matches!(self, Self::Prepare | Self::Step)
-    }
-
     /// The script's source code.
     pub(super) fn source(self) -> &'static str {
         match self {

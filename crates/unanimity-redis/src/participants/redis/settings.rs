@@ -2,9 +2,9 @@
 //!
 //! Redis responds from memory. Whether an acknowledged write survives a crash depends on
 //! `appendonly` and `appendfsync`, which are read on every new connection. Invariants: a server
-//! that cannot provide the required guarantees (a replica, a cluster node, or one that may evict
-//! any key) is rejected, with an error that says what to change; a server that may lose data in a
-//! crash is accepted, with a warning in the log.
+//! that cannot run the scripts (a replica or a cluster node) is rejected, with an error that says
+//! what to change; the store objects to one that may evict any key, or has no append-only file; one
+//! that may lose data in a crash of its machine is accepted, with a warning in the log.
 
 use std::collections::HashMap;
 
@@ -87,8 +87,8 @@ pub(super) struct ConfigValues {
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) durability: Durability,
-    /// Why the server is rejected for new work. Commits and aborts are still sent.
-    pub(super) refusal: Option<String>,
+    /// See [`objection`].
+    pub(super) objection: Option<String>,
 }
 
 /// Parses the output of INFO into fields.
@@ -125,18 +125,27 @@ pub(super) fn unusable(info: &HashMap<&str, &str>) -> Option<String> {
 
 /// Evaluates a usable server. `waits` means that WAITAOF has been tested and works.
 pub(super) fn evaluate(info: &HashMap<&str, &str>, values: &ConfigValues, waits: bool) -> Settings {
-    let policy = info.get("maxmemory_policy").unwrap_or(&"noeviction");
-    let is_bounded = info.get("maxmemory").is_some_and(|limit| *limit != "0");
+    Settings { durability: durability(info, values, waits), objection: objection(info) }
+}
+
+/// How the server can lose committed changes while its machine is running, and the remedy.
+pub(super) fn objection(info: &HashMap<&str, &str>) -> Option<String> {
+    let mut problems = Vec::new();
+    if info.get("aof_enabled") == Some(&"0") {
+        problems.push(
+            "has `appendonly no`, so a crash would lose committed changes there, but not in the \
+             other stores; set `appendonly yes` and `appendfsync always`"
+                .to_owned(),
+        );
+    }
     // Decide by the policy alone, because a memory limit may be set later.
-    let refusal = policy.starts_with("allkeys").then(|| {
-        let now = if is_bounded { "" } else { " (once maxmemory is set)" };
-        format!(
-            "maxmemory-policy is {policy}, so the server may evict prepared transactions{now}; \
-             set it to noeviction, or to a volatile policy, which evicts only keys with an \
-             expiry"
-        )
-    });
-    Settings { durability: durability(info, values, waits), refusal }
+    if let Some(policy) = info.get("maxmemory_policy").filter(|it| it.starts_with("allkeys")) {
+        problems.push(format!(
+            "has `maxmemory-policy {policy}`, so it may evict prepared and committed changes; set \
+             that to noeviction, or to a volatile policy, which evicts only keys with an expiry"
+        ));
+    }
+    (!problems.is_empty()).then(|| problems.join("; it also "))
 }
 
 fn durability(info: &HashMap<&str, &str>, values: &ConfigValues, waits: bool) -> Durability {
@@ -199,7 +208,7 @@ mod tests {
             let text = GOOD.replace("aof_enabled:1", &format!("aof_enabled:{aof}"));
             let settings = evaluate(&fields(&text), &values(fsync, on_rewrite), waits);
             assert_eq!(settings.durability, expected, "{aof} {fsync} {on_rewrite} {waits}");
-            assert_eq!(settings.refusal, None);
+            assert_eq!(settings.objection.is_some(), aof == "0");
         }
     }
 
@@ -209,7 +218,7 @@ mod tests {
             [("allkeys-lru", true), ("allkeys-random", true), ("volatile-lru", false)]
         {
             let text = GOOD.replace("noeviction", policy);
-            let refusal = evaluate(&fields(&text), &values("always", "no"), false).refusal;
+            let refusal = objection(&fields(&text));
             assert_eq!(refusal.is_some(), is_refused, "{policy}");
             assert!(refusal.is_none_or(|text| text.contains("noeviction")));
         }

@@ -314,11 +314,13 @@ fn a_full_server_refuses_what_is_new_and_ends_what_is_prepared() {
 fn a_server_that_evicts_any_key_is_refused_with_the_cure() {
     let server = RedisServer::start(&["--maxmemory-policy", "allkeys-lru"]);
     let store = store_at(&server.fresh_url());
-    let error = store.attach(&cluster(), &store_name()).unwrap_err();
-    assert!(error.message.contains("allkeys-lru") && error.message.contains("noeviction"));
-    assert_eq!(server.ask(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]), "OK");
-    let store = store_at(&server.url(0));
     attach(&store);
+    let objection = store.objection().unwrap();
+    assert!(objection.contains("allkeys-lru") && objection.contains("noeviction"));
+    assert_eq!(server.ask(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]), "OK");
+    let review = crate::base::reply::answer_of(|reply| store.review_settings(reply));
+    runtime().block_on(review).unwrap();
+    assert_eq!(store.objection(), None);
     assert_eq!(prepare(&store, "t", vec![put("a", 1)]), Vote::Commit);
 }
 
