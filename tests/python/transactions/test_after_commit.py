@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 from servers.journal_databases import journal_dsn
+from servers.redis_server import RedisServer
 from servers.server_places import free_ports
 from unanimity import (
     CoordinationRequest,
@@ -20,6 +21,7 @@ from unanimity import (
     Outcome,
     Permanent,
     RaftConsensusService,
+    RedisStore,
     SqliteStore,
     TransactionState,
     durable,
@@ -260,3 +262,18 @@ async def test_erase_removes_them_with_their_transaction(shop, stack):
     assert [it for it in await service.history() if it.operations] == []
     await service.coordinate_transaction(request)
     assert shop.cache.seen == [1]
+
+
+@pytest.mark.integration
+async def test_a_cache_may_be_a_redis_that_evicts_and_does_not_persist(tmp_path):
+    with RedisServer("--appendonly", "no", "--maxmemory-policy", "allkeys-lru") as server:
+        stores = {"rows": FileStore(tmp_path / "rows"), "cache": RedisStore(server.url())}
+        server.ask("SET", "ada", "old")
+        delete = {"store": "cache", "type": "delete", "key": "ada"}
+        async with CoordinationService(stores, journal=tmp_path / "j.db") as service:
+            assert not await service.coordinate_transaction(request_of("votes", row(1), delete))
+            assert server.values("ada")
+            later = request_of("t", row(1), delete | {"after_commit": True})
+            assert (await service.coordinate_transaction(later)).success
+            assert (await service.wait_for("t", BOUND)).code is None
+            assert server.values("ada") == {}
