@@ -22,6 +22,7 @@ from servers.lock_backends import lock_node
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from suite import ROOT, sized
+from tombstones import expire_tombstone
 from unanimity import (
     CommitResult,
     ConfigError,
@@ -37,7 +38,6 @@ from unanimity._coordination.internals import Internals
 from unanimity._engine import Coordinator
 from unanimity.stores import FileStore, PostgresStore, SqliteStore
 from user_code.staged_folder import Folder
-from tombstones import expire_tombstone
 from waiting import until
 
 MakeService = Callable[..., CoordinationService]

@@ -273,7 +273,8 @@ async def test_without_a_log_an_operation_may_follow_the_commit(tmp_path):
             await until(lambda: server.values("a"))
 
 
-async def test_without_a_log_an_outbox_waits_and_an_erasure_does_not(tmp_path, caplog):
+@pytest.mark.long
+async def test_without_a_log_an_outbox_waits_and_an_erasure_does_not(tmp_path):
     with RedisServer(*NO_LOG) as server:
         rows = SqliteStore(tmp_path / "rows.db", serves_outbox=True)
         stores = {"cache": RedisStore(server.url()), "rows": rows}
@@ -287,7 +288,11 @@ async def test_without_a_log_an_outbox_waits_and_an_erasure_does_not(tmp_path, c
                 connection.execute("DELETE FROM notes")
                 async with rows.after_commit(connection, "later") as later:
                     later.on("cache").put("b", "x")
-            await until(lambda: "accepts no new changes" in caplog.text)
+
+            async def is_put_off():
+                return "accepts no new changes" in str(await service.stuck(after_seconds=0))
+
+            await until(is_put_off)
             assert server.values("b") == {}
             server.ask("CONFIG", "SET", "appendonly", "yes")
             await until(lambda: server.values("b"))

@@ -23,6 +23,7 @@ from servers.journal_databases import journal_dsn
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
+from tombstones import expire_tombstone
 from unanimity import (
     CommitResult,
     CoordinationService,
@@ -42,7 +43,6 @@ from unanimity.stores import (
     SqlStore,
 )
 from unanimity.testing import faults
-from tombstones import expire_tombstone
 from waiting import until
 
 SECONDS = float(os.environ.get("UNANIMITY_FAULT_SECONDS") or 6)
