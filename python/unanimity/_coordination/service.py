@@ -962,8 +962,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         service has not started that request yet. If you have passed the id to the `retry` method,
         which can make several attempts, `wait_for` returns the result of the last attempt.
 
-        It also waits for a transaction's operations that have `after_commit`. If one of them is
-        parked, the result has `success`, and the code "eventual.parked".
+        It also waits for a transaction's operations that have `after_commit`. If a change is
+        parked, the result has `success`, and the code "eventual.parked". For an event, it waits
+        until the store has applied it, even while that store's projection is parked.
 
         Args:
             coordination_id: The id of a request or a workflow run.

@@ -227,7 +227,9 @@ def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | Non
 
 def masked_record(record: CoordinationRecord) -> CoordinationRecord:
     """Hide the credentials in the values of a workflow run, or of one of its calls."""
-    if WORKFLOW_KEY not in record.metadata and call_in(record.coordination_id) is None:
+    # A follow-up has the values of its transaction, whose later attempts have ids like `ID~2`.
+    id = str(record.metadata.get("unanimity.follows", record.coordination_id))
+    if WORKFLOW_KEY not in record.metadata and not (call_in(id) or call_in(id.rpartition("~")[0])):
         return record
     secrets = secrets_in_value(record.operations)
     return replace(

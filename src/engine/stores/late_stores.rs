@@ -164,6 +164,10 @@ impl Core {
     }
 
     fn own_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<Replaced> {
+        // For an invalidation, a cache that was emptied is the same store.
+        if entry.machine.request().follows().is_some() && self.ports.store(store)?.is_cache() {
+            return None;
+        }
         let created_at = self.identity_of(store)?;
         let position = entry.machine.request().stores.iter().position(|it| it == store)?;
         let is_newer = created_at > entry.machine.began_at();

@@ -277,3 +277,23 @@ async def test_a_cache_may_be_a_redis_that_evicts_and_does_not_persist(tmp_path)
             assert (await service.coordinate_transaction(later)).success
             assert (await service.wait_for("t", BOUND)).code is None
             assert server.values("ada") == {}
+
+
+@pytest.mark.integration
+async def test_a_cache_that_was_emptied_is_still_invalidated(tmp_path):
+    with RedisServer("--appendonly", "no") as server:
+        later = {"store": "cache", "type": "delete", "key": "ada", "after_commit": True}
+
+        def service():
+            stores = {"rows": FileStore(tmp_path / "rows"), "cache": RedisStore(server.url())}
+            return CoordinationService(stores, journal=tmp_path / "j.db")
+
+        async with service() as first:
+            server.kill()
+            assert (await first.coordinate_transaction(request_of("t", row(1), later))).success
+            await first.close(0)
+        server.start()
+        server.ask("SET", "ada", "stale")
+        async with service() as second:
+            assert (await second.wait_for("t", BOUND)).code is None
+        assert server.values("ada") == {}

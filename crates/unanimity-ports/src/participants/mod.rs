@@ -450,6 +450,11 @@ pub trait Participant: Send + Sync {
         None
     }
 
+    /// Whether the store may come back empty, by its server's settings or by the user's word.
+    fn is_cache(&self) -> bool {
+        false
+    }
+
     /// Reads the settings for [`Participant::objection`] again.
     fn review_settings(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));

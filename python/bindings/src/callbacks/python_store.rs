@@ -226,6 +226,10 @@ impl Participant for PythonStore {
         self.wrapped.iter().find_map(|it| it.objection())
     }
 
+    fn is_cache(&self) -> bool {
+        self.wrapped.iter().any(|it| it.is_cache())
+    }
+
     fn review_settings(&self, reply: StoreReply<()>) {
         match self.wrapped.iter().find(|it| it.objection().is_some()) {
             Some(store) => store.review_settings(reply),

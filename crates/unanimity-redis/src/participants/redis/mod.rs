@@ -202,6 +202,10 @@ impl Participant for RedisStore {
         ))
     }
 
+    fn is_cache(&self) -> bool {
+        self.accepts_loss || self.objection().is_some()
+    }
+
     fn review_settings(&self, reply: StoreReply<()>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
