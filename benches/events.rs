@@ -102,7 +102,7 @@ impl Writer {
         let mut batch = records.map(|(record, durability)| {
             let id = CoordinationId::new(&id).expect("is short");
             let at = Timestamp(1_700_000_000_000_000);
-            Append { token: self.next_id, id, epoch: 1, at, record, durability }
+            Append { token: self.next_id, id, epoch: 1, at, record, durability, begun_at: None }
         });
         self.journal.append(&mut batch.iter_mut().map(|append| append.clone()).collect());
     }

@@ -47,7 +47,7 @@ impl Callers {
     fn append(number: u64, step: u64, record: Record, durability: Durability) -> Append {
         let at = Timestamp(1_700_000_000_000_000 + i64::try_from(number).unwrap_or(0));
         let token = number * 2 + step;
-        Append { token, id: Self::id(number), epoch: 1, at, record, durability }
+        Append { token, id: Self::id(number), epoch: 1, at, record, durability, begun_at: None }
     }
 
     fn request(number: u64) -> Arc<CoordinationRequest> {

@@ -48,6 +48,7 @@ fn append(number: u64) -> Append {
         at: Timestamp(1_700_000_000_000_000),
         record: begin(number),
         durability: Durability::Forced,
+        begun_at: None,
     }
 }
 

@@ -256,9 +256,10 @@ impl Core {
 
     /// Lets a caller wait for another process's coordination.
     pub(crate) fn post_follow(&self, id: CoordinationId, follower: Follower) {
-        let Follower { waiter, until, submitted, has_begun } = follower;
+        let Follower { waiter, until, submitted, has_begun, begun_at } = follower;
         self.post_request(waiter, move |state, _, waiter| {
-            state.followers.add(&id, vec![Follower { waiter, until, submitted, has_begun }]);
+            let follower = Follower { waiter, until, submitted, has_begun, begun_at };
+            state.followers.add(&id, vec![follower]);
         });
     }
 

@@ -300,7 +300,7 @@ impl EngineState {
             entry.progress.set_standing(Standing::Beginning);
         }
         let id = entry.id().clone();
-        let epoch = entry.machine.epoch();
+        let (epoch, begun_at) = (entry.machine.epoch(), (!is_begin).then(|| entry.begin_time()));
         let waits = durability != Durability::Lazy;
         entry.decided_at = entry.decided_at.or(decision.map(|_| at));
         if waits {
@@ -325,7 +325,8 @@ impl EngineState {
         if is_end {
             self.note_end(core, key);
         }
-        self.outgoing.push(Append { token: key.token(), id, epoch, at, record, durability });
+        let token = key.token();
+        self.outgoing.push(Append { token, id, epoch, at, record, durability, begun_at });
         waits
     }
 

@@ -33,6 +33,7 @@ use futures_util::future::try_join_all;
 
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
+use crate::journal::removal::is_erasure_note;
 use crate::journal::{Append, Journal, JournalError, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
@@ -131,8 +132,13 @@ impl Core {
                 Outcome::for_all_operations(OutcomeKind::Aborted, TransactionState::Aborted, 0)
             };
             let end = Record::End { outcome, stores: Vec::new(), steps: Vec::new() };
-            // The journal retries a queued end, so an outage cannot leave the transaction open.
-            try_join_all([begin, end].map(write)).await?;
+            if request.id.is_tombstone() || is_erasure_note(&request) {
+                // The journal retries a queued end, so an outage cannot leave the transaction open.
+                try_join_all([begin, end].map(write)).await?;
+            } else if write(begin).await? {
+                // A caller may have taken the id first, and the end would finish that request.
+                write(end).await?;
+            }
         }
         Ok(())
     }

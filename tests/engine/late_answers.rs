@@ -394,6 +394,7 @@ fn one_that_is_taken_over_while_somebody_asks_for_it_anew_is_resumed_all_the_sam
         at: Timestamp(1),
         record: Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() },
         durability: Durability::Forced,
+        begun_at: None,
     }]);
     other.close();
     let late = held.coordinate("late", "left", 30.0);

@@ -262,7 +262,15 @@ fn a_coordination_that_a_dead_process_decided_is_told_as_resumed() {
         };
         for record in [begin, decision] {
             let (id, at, durability) = (id.clone(), Timestamp(1), Durability::Forced);
-            journal.append(&mut vec![Append { token: 0, id, epoch: 1, at, record, durability }]);
+            journal.append(&mut vec![Append {
+                token: 0,
+                id,
+                epoch: 1,
+                at,
+                record,
+                durability,
+                begun_at: None,
+            }]);
         }
         journal.close();
     });

@@ -72,6 +72,7 @@ fn leave_behind(path: &str, left: Vec<(&str, Record)>) {
                 at: Timestamp(1),
                 record,
                 durability: Durability::Forced,
+                begun_at: None,
             });
         }
     }
@@ -105,6 +106,7 @@ fn a_coordination_that_is_done_within_its_first_step_does_not_end_the_report_on_
             message: "no".to_owned(),
         },
         durability: Durability::Forced,
+        begun_at: None,
     }]);
     journal.close();
 
@@ -142,6 +144,7 @@ fn a_request_before_the_first_recovery_does_not_overtake_a_recovered_operation()
         at,
         record,
         durability,
+        begun_at: None,
     }]);
     journal.close();
 

@@ -294,7 +294,15 @@ fn write_decided(path: &str, ids: &[&str]) {
         let heuristic = (id.as_str() == "parked").then_some(heuristic);
         for record in [begin, decision].into_iter().chain(heuristic) {
             let (id, at, durability) = (id.clone(), Timestamp(1), Durability::Forced);
-            journal.append(&mut vec![Append { token: 0, id, epoch: 1, at, record, durability }]);
+            journal.append(&mut vec![Append {
+                token: 0,
+                id,
+                epoch: 1,
+                at,
+                record,
+                durability,
+                begun_at: None,
+            }]);
         }
     }
     journal.close();

@@ -46,6 +46,8 @@ pub(crate) struct Follower {
     pub(crate) submitted: Option<(Arc<CoordinationRequest>, Timestamp)>,
     /// Whether the journal is known to have had the coordination.
     pub(crate) has_begun: bool,
+    /// The time of the begin record, if this process has written it.
+    pub(crate) begun_at: Option<Timestamp>,
 }
 
 /// The extra time that the caller of a repeated request waits. The owning process responds to its
@@ -57,7 +59,7 @@ const READ_WAIT: Duration = Duration::from_secs(1);
 impl Follower {
     /// The follower for a caller of `wait_for`.
     pub(crate) fn of_end(waiter: Waiter) -> Self {
-        Self { waiter, until: None, submitted: None, has_begun: true }
+        Self { waiter, until: None, submitted: None, has_begun: true, begun_at: None }
     }
 
     /// The follower for a caller whose response is due `grace` after the timeout of its request.
@@ -67,7 +69,7 @@ impl Follower {
         grace: Duration,
     ) -> Self {
         let until = Some(began_at + request.timeout + grace);
-        Self { waiter, until, submitted: Some((Arc::clone(request), began_at)), has_begun: true }
+        Self { until, submitted: Some((Arc::clone(request), began_at)), ..Self::of_end(waiter) }
     }
 
     /// The followers for the callers of a request that started at `began_at`.
@@ -94,6 +96,13 @@ impl Follower {
         }
     }
 
+    fn respond(self, mut result: CoordinationResult) {
+        if let Some((request, _)) = self.submitted {
+            result.stores = request.all_stores();
+        }
+        self.waiter.send(Ok(result));
+    }
+
     /// Takes all callers that are waiting for an entry that another process now drives.
     pub(crate) fn of_entry(entry: &mut Entry) -> Vec<Self> {
         let until_end = std::mem::take(&mut entry.end_waiters);
@@ -102,6 +111,9 @@ impl Follower {
         let waiters = entry.take_waiters();
         let (request, began_at) = (entry.machine.request(), entry.machine.began_at());
         followers.extend(Self::of_request(waiters, request, began_at));
+        for follower in &mut followers {
+            follower.begun_at = entry.recorded_at.filter(|_| entry.is_recorded());
+        }
         followers
     }
 }
@@ -296,6 +308,13 @@ impl Followers {
 
     fn answered(&mut self, core: &Core, id: &CoordinationId, found: Option<&StoredCoordination>) {
         let Some(followed) = self.by_id.get_mut(id) else { return };
+        // The outcome of a later request with the same id is not theirs.
+        let is_replaced = |caller: &mut Follower| {
+            found.zip(caller.begun_at).is_some_and(|(stored, at)| stored.created_at != at)
+        };
+        for caller in followed.callers.extract_if(.., is_replaced) {
+            caller.respond(lost_result(id));
+        }
         let result = match found {
             Some(stored) if !is_settled(stored) => {
                 let wake_at = stored.run.as_ref().and_then(|run| run.wake_at);
@@ -320,11 +339,9 @@ impl Followers {
         for caller in callers {
             if found.is_none() && !caller.has_begun {
                 caller.waiter.send(Err(EngineError::NotFound { id: id.to_string() }));
-                continue;
+            } else {
+                caller.respond(result.clone());
             }
-            let stores = caller.submitted.map(|(request, _)| request.all_stores());
-            let stores = stores.unwrap_or_else(|| result.stores.clone());
-            caller.waiter.send(Ok(CoordinationResult { stores, ..result.clone() }));
         }
     }
 

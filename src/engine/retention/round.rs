@@ -162,9 +162,11 @@ impl Round {
         let mut removed = Removed { count, kept: Vec::new(), reserved: Vec::new() };
         for some in found.chunks(PAGE) {
             let ids = some.iter().map(|stored| stored.request.id.clone()).collect();
-            let gone = answer_of(|reply| journal.find_unknown(ids, reply)).await?;
-            let (gone, kept): (Vec<_>, Vec<_>) =
-                some.iter().partition(|it| gone.contains(&it.request.id));
+            let left = answer_of(|reply| journal.find_states(ids, reply)).await?;
+            // A new request may have the id by now, and the caller must not try to erase that one.
+            let left: HashSet<_> = left.iter().map(|it| (&it.request.id, it.created_at)).collect();
+            let (kept, gone): (Vec<_>, Vec<_>) =
+                some.iter().partition(|it| left.contains(&(&it.request.id, it.created_at)));
             removed.kept.extend(kept.iter().map(|it| it.request.id.clone()));
             let empty: Vec<_> = gone.into_iter().filter_map(|it| self.stand_in(it)).collect();
             removed.reserved.extend(empty.iter().map(|(it, _)| it.id.clone()));

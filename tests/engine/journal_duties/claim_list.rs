@@ -49,6 +49,7 @@ macro_rules! claims {
             what_an_owner_left_open_is_adopted_when_it_is_gone_and_not_before,
             only_one_of_two_heirs_adopts,
             only_the_owner_of_a_run_begins_its_calls,
+            a_record_of_a_removed_coordination_does_not_reach_a_new_one,
             a_deposed_owner_can_use_the_id_again_once_it_is_removed,
             lazy_and_accepted_records_reach_the_file,
             a_lazy_record_is_written_without_company,

@@ -178,6 +178,26 @@ pub(super) fn a_deposed_owner_can_use_the_id_again_once_it_is_removed(backend: &
     assert!(matches!(again, Answer::Recorded), "{again:?}");
 }
 
+pub(super) fn a_record_of_a_removed_coordination_does_not_reach_a_new_one(backend: &Backend) {
+    let (first, second) = (backend.client(), backend.client());
+    first.put(forced("a", 1, begin(&*first.journal, "a")));
+    let adopted = Record::Adopted { owner: second.journal.instance().clone(), epoch: 2 };
+    for record in [adopted, decide(Decision::Abort), end(Decision::Abort)] {
+        let mut append = forced("a", 2, record);
+        append.epoch = 2;
+        assert!(matches!(second.put(append), Answer::Recorded));
+    }
+    assert_eq!(wait(|reply| second.journal.retain(Duration::ZERO, reply)), Ok(1));
+    // It has the epoch and the version that the first process knows.
+    second.put(forced("a", 3, begin(&*second.journal, "a")));
+    let mut late = forced("a", 4, decide(Decision::Commit));
+    late.begun_at = Some(late.at - Duration::from_micros(3));
+    let answer = first.put(late);
+    assert!(matches!(answer, Answer::Deposed), "{answer:?}");
+    let stored = second.find("a").unwrap();
+    assert_eq!((&stored.owner, stored.decision), (second.journal.instance(), None));
+}
+
 pub(super) fn only_the_owner_of_a_run_begins_its_calls(backend: &Backend) {
     let (first, second) = (backend.client(), backend.client());
     let call = |(client, epoch): (&Client, u32), name: &str, kind: CoordinationType| {

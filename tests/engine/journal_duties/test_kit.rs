@@ -356,7 +356,7 @@ pub(crate) fn end(decision: Decision) -> Record {
 pub(crate) fn append(name: &str, at: i64, record: Record, durability: Durability) -> Append {
     static TOKEN: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
     let token = TOKEN.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    Append { token, id: id(name), epoch: 1, at: Timestamp(at), record, durability }
+    Append { token, id: id(name), epoch: 1, at: Timestamp(at), record, durability, begun_at: None }
 }
 
 pub(crate) fn forced(name: &str, at: i64, record: Record) -> Append {

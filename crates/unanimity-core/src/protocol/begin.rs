@@ -23,6 +23,14 @@ pub struct Submission<'a> {
     pub at: Timestamp,
 }
 
+impl Submission<'_> {
+    /// Whether a record is for an earlier coordination with this id, which was taken over and
+    /// removed. Its epoch cannot show that, because each coordination starts with the first one.
+    pub fn supersedes(&self, writer: &InstanceId, begun_at: Option<Timestamp>) -> bool {
+        self.owner != writer && begun_at.is_some_and(|at| at != self.at)
+    }
+}
+
 /// What a journal does with a begin record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BeginAdmission {

@@ -9,7 +9,8 @@
 //!    begin that appends events is written only if every stream is at the expected version. It gets
 //!    [`Answer::Appended`], and also counts as the decision to commit. A record from a deposed
 //!    owner (another process has a higher epoch) gets [`Answer::Deposed`] and is not written. The
-//!    same applies to the begin of a workflow call if the workflow run has a higher epoch.
+//!    same applies to the begin of a workflow call if the workflow run has a higher epoch, and to a
+//!    record of a removed coordination whose id another process has used again.
 //! 3. Responses are delivered in append order. [`Durability::Forced`] is acknowledged when the
 //!    record is on disk. [`Durability::Accepted`] is acknowledged when the record's position in the
 //!    order is fixed, which may be earlier, but never before the check in rule 2. A rejection is
@@ -130,12 +131,15 @@ pub struct Append {
     pub record: Record,
     /// When the append is acknowledged.
     pub durability: Durability,
+    /// The time of the begin record, if the caller drives the coordination.
+    pub begun_at: Option<Timestamp>,
 }
 
 impl Append {
     /// A forced append whose token belongs to no caller, so that the engine ignores the response.
     pub fn forced(id: CoordinationId, epoch: u32, at: Timestamp, record: Record) -> Self {
-        Self { token: u64::MAX, id, epoch, at, record, durability: Durability::Forced }
+        let durability = Durability::Forced;
+        Self { token: u64::MAX, id, epoch, at, record, durability, begun_at: None }
     }
 
     /// Whether a stored record is the result of this append. The journal numbers messages, so their

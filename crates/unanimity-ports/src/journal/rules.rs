@@ -10,6 +10,10 @@ use crate::model::record::Record;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
 use crate::protocol::workflow::{Admission, admit};
 
+fn submission_of(it: &StoredCoordination) -> Submission<'_> {
+    Submission { request: &it.request, owner: &it.owner, epoch: it.epoch, at: it.created_at }
+}
+
 /// Returns the response for a begin that must not be written, or `None` if it should be written.
 /// `stored` has its id, or else is its tombstone. `run_epoch` is the epoch of the calling run.
 pub fn response_to_begin(
@@ -18,14 +22,8 @@ pub fn response_to_begin(
     run_epoch: Option<u32>,
 ) -> Option<Answer> {
     let Record::Begin { request, owner, epoch, .. } = &append.record else { return None };
-    let existing = stored.map(|it| Submission {
-        request: &it.request,
-        owner: &it.owner,
-        epoch: it.epoch,
-        at: it.created_at,
-    });
     let new = Submission { request, owner, epoch: *epoch, at: append.at };
-    match admit_begin(new, existing, run_epoch) {
+    match admit_begin(new, stored.map(submission_of), run_epoch) {
         BeginAdmission::Write => None,
         BeginAdmission::Repeated => Some(Answer::Recorded),
         BeginAdmission::Exists => stored.map(|it| Answer::Exists(Box::new(it.clone()))),
@@ -58,6 +56,7 @@ pub fn response_if_skipped(
     // A failed attempt may have written the record, if this process is still the owner.
     let may_be_written = pending.is_retry && stored.owner == *own && stored.epoch == append.epoch;
     match &append.record {
+        _ if submission_of(stored).supersedes(own, append.begun_at) => Some(Answer::Deposed),
         Record::Adopted { owner, epoch } if *epoch <= stored.epoch => {
             let is_same = pending.is_retry && stored.owner == *owner && stored.epoch == *epoch;
             Some(if is_same { Answer::Recorded } else { Answer::Deposed })

@@ -111,6 +111,9 @@ pub enum Command {
         at: Timestamp,
         /// The record.
         record: Record,
+        /// The time of the begin record, if the process drives the coordination.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        begun_at: Option<Timestamp>,
     },
     /// Takes over every open coordination whose owner has no session and whose stores are all in
     /// `stores`. Returns [`Answer::Adopted`].

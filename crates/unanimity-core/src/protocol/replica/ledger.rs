@@ -174,6 +174,16 @@ impl Ledger {
             && self.coordination(id).is_none()
     }
 
+    /// See [`Submission::supersedes`].
+    pub(super) fn supersedes(
+        &self,
+        id: &CoordinationId,
+        writer: &InstanceId,
+        begun_at: Option<Timestamp>,
+    ) -> bool {
+        self.coordination(id).is_some_and(|it| submission_of(&it).supersedes(writer, begun_at))
+    }
+
     /// Appends a record. A begin record's events are appended to `events`, which is `None` if the
     /// cluster's rules do not support events.
     pub(super) fn append(

@@ -187,7 +187,12 @@ impl Replica {
             {
                 Answer::Deposed
             }
-            Command::Append { id, epoch, at, record } => {
+            Command::Append { id, begun_at: at @ Some(_), .. }
+                if self.ledger.supersedes(id, instance, *at) =>
+            {
+                Answer::Deposed
+            }
+            Command::Append { id, epoch, at, record, .. } => {
                 if let Some(tombstone) = self.tombstone_against(record, *at)
                     && self.ledger.coordination(id).is_none()
                 {

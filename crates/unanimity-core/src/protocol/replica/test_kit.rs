@@ -122,7 +122,7 @@ pub(super) fn message(text: &str) -> Record {
 }
 
 pub(super) fn append(text: &str, epoch: u32, at: i64, record: Record) -> Command {
-    Command::Append { id: id(text), epoch, at: Timestamp(at), record }
+    Command::Append { id: id(text), epoch, at: Timestamp(at), record, begun_at: None }
 }
 
 pub(super) fn move_step(mover: u64, number: u64, changes: Vec<MoveChange>) -> Command {

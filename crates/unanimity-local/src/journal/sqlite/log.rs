@@ -356,6 +356,7 @@ mod tests {
             at: Timestamp(-5),
             record,
             durability: Durability::Forced,
+            begun_at: None,
         };
         let mut bytes = Vec::new();
         encode(&append, &mut bytes).unwrap();

@@ -134,8 +134,8 @@ impl Inner {
         let batch: Vec<Pending> = state.waiting.drain(..count).collect();
         drop(state);
         let commands = batch.iter().map(|pending| {
-            let Append { id, epoch, at, record, .. } = &pending.append;
-            Command::Append { id: id.clone(), epoch: *epoch, at: *at, record: record.clone() }
+            let Append { id, epoch, at, record, begun_at, .. } = pending.append.clone();
+            Command::Append { id, epoch, at, record, begun_at }
         });
         let (inner, commands, began) = (Arc::clone(self), commands.collect(), Instant::now());
         let reply = Reply::new(move |answers: Result<Vec<ReplicaAnswer>, ClusterError>| {

@@ -60,7 +60,15 @@ impl Client {
         let id = CoordinationId::new(name).unwrap();
         let at = Timestamp(i64::try_from(token).unwrap());
         let durability = Durability::Forced;
-        self.journal.append(&mut vec![Append { token, id, epoch: 1, at, record, durability }]);
+        self.journal.append(&mut vec![Append {
+            token,
+            id,
+            epoch: 1,
+            at,
+            record,
+            durability,
+            begun_at: None,
+        }]);
     }
 
     fn next(&self) -> Heard {

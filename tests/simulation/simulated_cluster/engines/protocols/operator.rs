@@ -129,7 +129,7 @@ impl Model {
         self.state().resolved.insert(id.clone());
         let record = rows::decision_record(Decision::Abort);
         let (id, epoch, at) = (id.clone(), row.epoch, crate::base::clock::now());
-        self.write(Command::Append { id, epoch, at, record });
+        self.write(Command::Append { id, epoch, at, record, begun_at: None });
     }
 
     /// Applies a command to the log and syncs it.

@@ -5,12 +5,15 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
+use std::time::Duration;
+
 use futures_util::future::join;
 
 use super::events::EventColumns;
 use super::statement::{self, Composition, Parameter, Prepared};
 use super::tails::TailColumns;
 use super::validation::RowChange;
+use crate::base::clock::now;
 use crate::db::postgres::consensus_log;
 use crate::journal::postgres::changes::{buckets_of, has_foreign};
 use crate::journal::postgres::error::{Connection, Result, StorageError};
@@ -28,6 +31,8 @@ use crate::protocol::lock_block::{is_ticket, ticket_in, tombstones_against};
 
 /// Up to this many changes, the function's own cost is a large part of a batch's.
 const SMALL_BATCH_MAX: usize = 4;
+/// A row that has changed more recently cannot have been taken over, removed and replaced since.
+const REPLACED_AFTER: Duration = Duration::from_secs(1);
 
 /// A begin either commits before its ticket is revoked, or sees the tombstone. The lock is taken in
 /// a separate statement, because the batch needs a snapshot from after it.
@@ -147,6 +152,8 @@ struct Batch<'a> {
     begins: BeginColumns<'a>,
     buckets: Vec<i32>,
     not_erased: Vec<String>,
+    /// The ids and the owners of the rows that may have been replaced.
+    old_rows: (Vec<&'a str>, Vec<&'a str>),
     ticket_lock: Option<&'static str>,
     begun: StateColumns<'a>,
     changed: StateColumns<'a>,
@@ -291,6 +298,10 @@ impl<'a> Batch<'a> {
                 self.has_new_state |= !has_same_state(before, stored);
                 self.ended.extend(change.is_ended().then_some(stored.request.id.as_str()));
                 self.versions_before.push(change.version_before);
+                if now().since(before.updated_at) >= REPLACED_AFTER {
+                    self.old_rows.0.push(before.request.id.as_str());
+                    self.old_rows.1.push(before.owner.as_str());
+                }
                 self.changed.push(stored, change.version, leaves_out_results)?;
                 // In two-phase commit, the operation results only arrive with the end record.
                 if change.is_ended() || !stored.steps.is_empty() {
@@ -317,6 +328,8 @@ impl<'a> Batch<'a> {
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
         parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
         parts.add(!self.not_erased.is_empty(), &statement::NOT_ERASED, &[&self.not_erased]);
+        let (old_ids, old_owners) = &self.old_rows;
+        parts.add(!old_ids.is_empty(), &statement::SAME_OWNERS, &[old_ids, old_owners]);
         let has_records = !self.records.ids.is_empty();
         if (self.has_only_runs && !has_records || self.is_small && !has_events) && !has_bytes {
             let (changed, known) = (&self.changed, &self.versions_before);

@@ -59,6 +59,15 @@ pub(crate) const NOT_ERASED: Part = Part::call(
      WHERE coordination_id = ANY($1::text[])) THEN $! END",
 );
 
+/// Takes the ids of cached rows, and their owners. The row of a new coordination with a reused id
+/// can have the same version.
+pub(crate) const SAME_OWNERS: Part = Part::call(
+    "same_owners",
+    "CASE WHEN EXISTS (SELECT FROM coordination_transactions \
+     WHERE coordination_id = ANY($1::text[]) \
+     AND owner <> ($2::text[])[array_position($1::text[], coordination_id::text)]) THEN $! END",
+);
+
 /// Does the work of the next six parts. The functions after it see its rows.
 pub(crate) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
 

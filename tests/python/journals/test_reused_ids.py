@@ -1,0 +1,121 @@
+"""A process that is frozen while an id is removed and used again leaves the new request alone."""
+
+import asyncio
+import logging.handlers
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from ledger import Ledger, request
+from servers.journal_databases import journal_dsn
+from unanimity import CoordinationService, CoordinationType, OperationResult
+from unanimity._coordination.internals import Internals
+from unanimity._engine import Coordinator
+from waiting import until, wait_until_stopped
+
+KINDS = ["TWO_PHASE_COMMIT", "SAGA_ORCHESTRATION", "EVENTUAL_CONSISTENCY"]
+
+
+class Steps(Ledger):
+    compensable_operations = ("put",)
+
+    async def execute_operation(self, request):
+        self.calls.append(("execute", request.transaction_id))
+        if self.gate is not None:
+            await self.gate.wait()
+        return OperationResult("left", "SUCCESS")
+
+    async def compensate_operation(self, request):
+        return OperationResult("left", "SUCCESS")
+
+
+def change(kind, value):
+    operations = [{"store": "left", "type": "put", "key": "k", "value": value}]
+    level = "strong" if kind == "EVENTUAL_CONSISTENCY" else "session"
+    fields = {"operations": operations, "timeout_seconds": 100, "consistency_level": level}
+    return request("reused", "left", coordination_type=CoordinationType[kind], **fields)
+
+
+async def freeze_in_call(journal, kind):
+    store, log = Steps("left"), logging.handlers.BufferingHandler(1_000)
+    store.gate = asyncio.Event()
+    logging.getLogger("unanimity").addHandler(log)
+
+    def is_deposed():
+        return any("journal.deposed" in it.getMessage() for it in log.buffer)
+
+    async with CoordinationService({"left": store}, journal=journal) as service:
+        caller = asyncio.create_task(service.coordinate_transaction(change(kind, "old")))
+        await until(lambda: store.calls)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        store.gate.set()
+        await until(lambda: caller.done() or is_deposed())
+        print("answered" if caller.done() and not is_deposed() else "deposed", flush=True)
+        print((await caller).outcome.name, flush=True)
+
+
+async def freeze_in_erasure(journal):
+    async with CoordinationService({"left": Ledger("left")}, journal=journal) as service:
+        await service.coordinate_transaction(change(KINDS[0], "old"))
+        done = 0, [], []
+        while not done[0]:
+            done = await Internals(service).call_engine(Coordinator.remove, ["reused"])
+        print(*done, flush=True)
+
+
+@contextmanager
+def frozen(*arguments, **variables):
+    """Run one of the functions above in a process, until that has stopped."""
+    command, environment = [sys.executable, __file__, *arguments], os.environ | variables
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
+        try:
+            wait_until_stopped(process.pid)
+            yield process
+        finally:
+            process.kill()
+
+
+async def resume(process):
+    process.send_signal(signal.SIGCONT)
+    return await next_line(process)
+
+
+async def next_line(process):
+    return (await asyncio.to_thread(process.stdout.readline)).strip()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_replaced_owner_does_not_finish_a_new_request_with_its_id(postgres, kind):
+    journal, store = journal_dsn(postgres), Steps("left")
+    with frozen("freeze_in_call", journal, kind) as process:
+        async with CoordinationService({"left": store}, journal=journal) as service:
+            await service.wait_for("reused")
+            await until(lambda: Internals(service).remove_finished(0))
+            store.gate = asyncio.Event()
+            store.calls.clear()
+            caller = asyncio.create_task(service.coordinate_transaction(change(kind, "new")))
+            await until(lambda: store.calls)
+            try:
+                assert await resume(process) == "deposed"
+            finally:
+                store.gate.set()
+            assert (await caller).success
+            assert await next_line(process) == "UNKNOWN"
+
+
+@pytest.mark.long
+async def test_an_erasure_does_not_take_a_new_request_for_one_that_it_has_kept(postgres):
+    journal = journal_dsn(postgres)
+    with frozen("freeze_in_erasure", journal, UNANIMITY_STOP_AT="removal:removed") as process:
+        async with CoordinationService({"left": Ledger("left")}, journal=journal) as service:
+            assert (await service.coordinate_transaction(change(KINDS[0], "new"))).success
+            assert await resume(process) == "1 [] []"
+
+
+if __name__ == "__main__":
+    asyncio.run(globals()[sys.argv[1]](*sys.argv[2:]))
