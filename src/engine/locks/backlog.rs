@@ -20,7 +20,7 @@ use crate::engine::drive::EngineState;
 use crate::engine::table::SlotKey;
 
 /// Requests ask directly while fewer than this many wait for locks or permits.
-const DIRECT_MAX: usize = 128;
+const DIRECT_MAX: usize = 64;
 /// More than one, because a head may be waiting for another of its locks.
 const HEADS_MAX: usize = 16;
 /// How long a lock that many can hold together counts as busy, before its line tries again.
@@ -34,7 +34,7 @@ pub(crate) struct Line {
     behind: BTreeSet<(Timestamp, SlotKey)>,
     /// The latest known holders, for messages.
     blockers: String,
-    /// When the lock was found busy, unless it may be free by now.
+    /// When the lock was found or made busy, unless it may be free by now.
     busy_at: Option<Timestamp>,
 }
 
@@ -56,16 +56,24 @@ impl EngineState {
     }
 
     /// Sends a request with a permit to the line of a lock that is known to be busy, if it has one.
-    pub(crate) fn skips_try(&self, core: &Core, key: SlotKey) -> bool {
+    pub(crate) fn skips_try(&mut self, core: &Core, key: SlotKey) -> bool {
         let Some(entry) = self.table.get(key) else { return false };
-        if self.lines.is_empty() || entry.origin.shares_locks() {
+        if entry.origin.shares_locks() {
             return false;
         }
         let (request, planned) = (entry.machine.request(), entry.machine.locks().iter());
         let needed = planned.filter(|it| !request.is_held_by_caller(it.resource.as_str()));
-        let mut locks = needed.map(|it| (it.resource.clone(), it.mode));
+        let locks = needed.map(|it| (it.resource.clone(), it.mode));
         let is_busy = |lock: &Lock| self.lines.get(lock).is_some_and(|it| it.busy_at.is_some());
-        let Some(lock) = locks.find(is_busy) else { return false };
+        let Some(lock) = locks.clone().find(is_busy) else {
+            // Otherwise all that have a permit would try one lock before the first has its answer.
+            for lock in locks.filter(|(_, mode)| *mode == LockMode::Exclusive) {
+                let line = self.lines.entry(lock).or_default();
+                line.blockers = format!("'{}'", entry.id());
+                line.busy_at = Some(core.clock.now());
+            }
+            return false;
+        };
         // Not called here, because the permit would start the next request in a deeper call.
         core.post_work(move |state, core| state.join_line(core, key, Some(lock)));
         true

@@ -27,7 +27,7 @@ from waiting import until
 
 COUNT = 500
 # Those that run, that have tried their locks, that have asked directly, and that head a line.
-ON_SERVER_MAX = 20 + 20 + 128 + 16
+ON_SERVER_MAX = 20 + 20 + 64 + 16
 KINDS = [
     CoordinationType.TWO_PHASE_COMMIT,
     CoordinationType.SAGA_ORCHESTRATION,
