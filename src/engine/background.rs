@@ -28,6 +28,10 @@ pub(crate) fn start(core: &Arc<Core>) {
     core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(super::operator::board::watch(Arc::downgrade(core)));
+    for (name, ..) in core.ports.stores.iter().filter(|(_, store, _)| store.can_object()) {
+        let watch = super::stores::objections::watch(Arc::downgrade(core), name.clone());
+        core.ports.runtime.spawn_boxed(watch);
+    }
     if core.manages_runs() {
         core.ports
             .runtime

@@ -64,7 +64,7 @@ pub(crate) async fn run(this: Weak<Core>, retention_interval: Duration) {
                 ),
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(store = %name, %error, "cannot delete old markers yet")
+                    tracing::debug!(store = %name, %error, "cannot delete old markers yet");
                 }
             }
         }

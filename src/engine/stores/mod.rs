@@ -6,7 +6,7 @@ pub(super) mod gathered_results;
 mod identities;
 pub(super) mod last_resource;
 pub(super) mod late_stores;
-mod objections;
+pub(super) mod objections;
 pub mod outages;
 pub mod outbox;
 pub(super) mod pauses;

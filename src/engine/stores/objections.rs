@@ -1,13 +1,14 @@
 //! Rejects new changes to a store that objects to them, because its server would lose them.
 //!
 //! Work that was accepted earlier still finishes: a repeated request, a hop, and the requests of a
-//! saga or run that began before the first service that met the objection. An erasure and the
+//! saga or run that began before a service has met the objection. An erasure and the
 //! follow-ups of `after_commit` are exempt too. Invariant: a request is rejected only after the
 //! store has been asked to read its settings again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use crate::base::reply::{Reply, answer_of};
+use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::model::failure::{Explanation, FailureKind};
@@ -20,6 +21,37 @@ use crate::model::time::Timestamp;
 use crate::engine::admission::intake::refuse;
 use crate::engine::core::{Core, Message, Submission};
 use crate::engine::locks::locking::LOOKUP_MAX;
+
+/// How often a store reads its server's settings.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Follows a store's settings, and notes in the journal since when it objects.
+pub(crate) async fn watch(core: Weak<Core>, name: StoreName) {
+    let mut noted = None;
+    while let Some(core) = Core::running(&core) {
+        let (Some(store), journal) = (core.ports.store(&name), &core.ports.journal) else { return };
+        // After an error, the next round tries again.
+        let is_read = answer_of(|reply| store.review_settings(reply)).await.is_ok();
+        let objects = store.objection().is_some();
+        if is_read && noted != Some(objects) {
+            let key = || note_key(&name);
+            let is_noted = if objects {
+                core.objects_since(&name).await.is_ok()
+            } else {
+                match answer_of(|reply| journal.retention_note(key(), reply)).await {
+                    Ok(Some(note)) if !note.is_empty() => {
+                        let clear = |reply| journal.set_retention_note(key(), String::new(), reply);
+                        answer_of(clear).await.is_ok()
+                    }
+                    read => read.is_ok(),
+                }
+            };
+            noted = is_noted.then_some(objects);
+        }
+        drop(core);
+        tokio::time::sleep(REVIEW_INTERVAL).await;
+    }
+}
 
 /// The key of the note that says since when a store has objected. It is empty after a correction.
 fn note_key(store: &StoreName) -> String {
@@ -59,7 +91,6 @@ impl Core {
             drop(answer_of(|reply| adapter.review_settings(reply)).await);
         }
         let Some(message) = self.objection_of(&request, store) else {
-            self.ports.journal.set_retention_note(note_key(store), String::new(), Reply::new(drop));
             return self.post(Message::Submit(submission));
         };
         let found =
@@ -113,7 +144,9 @@ impl Core {
         if let Some(since) = noted.and_then(|it| it.parse().ok()) {
             return Ok(Timestamp(since));
         }
-        let since = self.clock.started_at();
+        // What the first review finds has been so since the start.
+        let (started_at, now) = (self.clock.started_at(), self.clock.now());
+        let since = if now.since(started_at) < REVIEW_INTERVAL { started_at } else { now };
         answer_of(|it| journal.set_retention_note(note_key(store), since.0.to_string(), it))
             .await?;
         Ok(since)

@@ -327,3 +327,33 @@ async def test_a_fact_that_is_derived_again_without_a_subject_keeps_its_earlier_
         await memory.put("habit", "Drinks tea", subject="ann")
         await memory.put("habit", "Drinks tea at five", derived_from=["source"])
         assert (await memory.erase("ann")).locations == ["store/rows/habit"]
+
+
+@pytest.mark.parametrize("ways", [("child", "child"), ("child", "plain"), ("plain", "child")])
+async def test_an_erased_child_with_a_chosen_id_does_not_return(tmp_path, ways):
+    mails = []
+
+    @durable.step
+    async def welcome() -> None:
+        mails.append("sent")
+
+    @durable.workflow
+    async def sign_up() -> None:
+        await welcome()
+
+    named = sign_up.options(id="s7", labels={"subject": "ann"})
+
+    @durable.workflow
+    async def parent() -> None:
+        await (await durable.start_child(named)).result()
+
+    async def start(way):
+        await (await service.start_workflow(parent if way == "child" else named)).result(30)
+
+    workflows = [sign_up, parent]
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=workflows) as service:
+        await start(ways[0])
+        await service.erase("ann")
+        with pytest.raises(InvalidRequest, match="erased"):
+            await start(ways[1])
+    assert mails == ["sent"]

@@ -505,3 +505,20 @@ async def test_a_key_that_the_user_may_only_read_can_be_checked(make_service, re
             tx.add("other", "put", key="k", value=1)
         assert await cache.get_text("app:k") == "v"
     assert int(redis.ask("TTL", "conf:x", url=url)[0]) > 0
+
+
+@pytest.mark.integration
+async def test_a_server_that_begins_to_evict_is_noticed(tmp_path: Path) -> None:
+    with RedisServer() as server:
+        ids = map(str, range(10**6))
+        async with CoordinationService(
+            {"cache": RedisStore(server.url())}, journal=tmp_path / "j.db"
+        ) as service:
+
+            async def is_rejected() -> bool:
+                change = request(next(ids), "cache", operations=[put("a", "b")])
+                return (await service.coordinate_transaction(change)).code == "store.paused"
+
+            assert not await is_rejected()
+            server.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+            await until(is_rejected)

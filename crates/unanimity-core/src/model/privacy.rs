@@ -8,7 +8,9 @@
 use std::borrow::Cow;
 
 use super::ids::{CoordinationId, StoreName};
-use super::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY, WORKFLOWS_STORE, is_internal_key};
+use super::notes::{
+    CALL_KEY, ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY, WORKFLOWS_STORE, is_internal_key,
+};
 use super::operation::Operation;
 use super::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use super::time::Timestamp;
@@ -113,8 +115,10 @@ impl CoordinationRequest {
     /// The id of this request's tombstone, if a caller can repeat the request.
     fn tombstone_id(&self) -> Option<CoordinationId> {
         let is_note = self.metadata.get(ERASURE_NOTE_KEY).is_some();
-        let digest =
-            (!is_note && !self.is_internal()).then(|| Value::from(self.id.as_str()).digest())?;
+        // Any caller can repeat the id that a workflow has chosen for its child.
+        let is_named_child = self.is_workflow_run() && self.metadata.get(CALL_KEY).is_some();
+        let can_repeat = !is_note && (is_named_child || !self.is_internal());
+        let digest = can_repeat.then(|| Value::from(self.id.as_str()).digest())?;
         CoordinationId::new(&format!("{TOMBSTONE_PREFIX}id-{digest}")).ok()
     }
 

@@ -455,6 +455,11 @@ pub trait Participant: Send + Sync {
         false
     }
 
+    /// Whether some settings of its server would cause a [`Participant::objection`].
+    fn can_object(&self) -> bool {
+        false
+    }
+
     /// Reads the settings for [`Participant::objection`] again.
     fn review_settings(&self, reply: StoreReply<()>) {
         reply.send(Ok(()));

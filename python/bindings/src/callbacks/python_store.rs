@@ -230,8 +230,13 @@ impl Participant for PythonStore {
         self.wrapped.iter().any(|it| it.is_cache())
     }
 
+    fn can_object(&self) -> bool {
+        self.wrapped.iter().any(|it| it.can_object())
+    }
+
     fn review_settings(&self, reply: StoreReply<()>) {
-        match self.wrapped.iter().find(|it| it.objection().is_some()) {
+        let objecting = self.wrapped.iter().find(|it| it.objection().is_some());
+        match objecting.or_else(|| self.wrapped.iter().find(|it| it.can_object())) {
             Some(store) => store.review_settings(reply),
             None => reply.send(Ok(())),
         }

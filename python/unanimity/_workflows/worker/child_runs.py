@@ -50,6 +50,8 @@ async def work_on_child(executor: CallExecutor, task: Task) -> None:
             if started.outcome is Outcome.UNKNOWN:
                 return task.pending()
         except InvalidRequest as error:
+            if error.code == "request.erased":
+                return task.completed({"error": record_of_error(error)}, workflows.limits[1])
             if error.code != "request.conflict":
                 raise
     child = await describe(task.id)

@@ -206,6 +206,10 @@ impl Participant for RedisStore {
         self.accepts_loss || self.objection().is_some()
     }
 
+    fn can_object(&self) -> bool {
+        !self.accepts_loss
+    }
+
     fn review_settings(&self, reply: StoreReply<()>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {

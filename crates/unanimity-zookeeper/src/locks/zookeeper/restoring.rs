@@ -81,6 +81,7 @@ impl SharedManager {
         let pending = self.restoring.pending.clone();
         self.handle.spawn_boxed(async move {
             if timeout(WAIT_MAX, pending.subscribe().wait_for(|it| *it == 0)).await.is_err() {
+                tracing::warn!("could not lock the keys of all open coordinations again in time");
                 pending.send_replace(0);
             }
         });
@@ -117,7 +118,10 @@ impl SharedManager {
                 Err(LockError::Unavailable { .. } | LockError::Lost { .. }) => {
                     sleep(RETRY_WAIT).await;
                 }
-                Err(_) => return,
+                Err(error) => {
+                    let coordination = &locks[0].request.requester;
+                    return tracing::warn!(%coordination, %error, "could not lock its keys again");
+                }
             }
         }
     }

@@ -41,7 +41,9 @@ fn doubted_cleanup<'a>(calls: impl Iterator<Item = &'a EarlierCall>) -> Names {
     let (cleanup, others): (Vec<_>, Vec<_>) = calls.partition(|it| it.is_cleanup);
     let is_doubted = others.iter().any(|it| it.fate == Fate::Reused && it.has_effect())
         && !others.iter().any(|it| it.fate == Fate::Chosen && it.may_change());
-    let doubted = cleanup.into_iter().filter(|it| is_doubted && it.has_effect());
+    // Naming the failed step frees the cleanup calls after it, but does not take them back.
+    let was_made = |it: &EarlierCall| it.fate == Fate::Dependent && it.may_change();
+    let doubted = cleanup.into_iter().filter(|it| is_doubted && (it.has_effect() || was_made(it)));
     doubted.map(|it| it.target.name.clone()).collect()
 }
 
