@@ -199,7 +199,12 @@ class ServiceInspection:
         can be at most 10,000. A duration is the time between a coordination's start and its end, as
         recorded in the journal.
         """
-        from .._observe.history.latency import LATENCY_COORDINATIONS_MAX, Latency, lock_timeouts
+        from .._observe.history.latency import (
+            LATENCY_COORDINATIONS_MAX,
+            Latency,
+            lock_timeouts,
+            with_hops,
+        )
         from .._observe.history.records import CoordinationRecord, history_filter
 
         if isinstance(limit, int) and limit > LATENCY_COORDINATIONS_MAX:
@@ -211,7 +216,8 @@ class ServiceInspection:
         )
         read = partial(self._history_rows, make=CoordinationRecord.from_engine)
         records = await read(chosen)
-        return Latency([*records, *await read(lock_timeouts(chosen, records))], store)
+        later = await read(hops) if (hops := with_hops(records)) else []
+        return Latency([*records, *await read(lock_timeouts(chosen, records))], store, later)
 
     async def overview(self) -> Overview:
         """Count the coordinations in each state, and list the most recent coordinations."""

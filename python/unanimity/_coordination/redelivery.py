@@ -51,6 +51,22 @@ async def deliver_again(service: ServiceCore, coordination_id: str) -> tuple[str
     return outcome, ", ".join(refused)
 
 
+async def check_held_here(service: ServiceCore, coordination_id: str) -> None:
+    """Refuse to commit a rejected change that only another process's staging area has."""
+    record = await service._describe(coordination_id)
+    if record is None or record.completed_at is not None or record.decision != "COMMIT":
+        return
+    for name in record._rejecting_stores:
+        staging = getattr(service.stores.get(name), "_staging", None)
+        if staging is not None and await in_thread(staging.state, coordination_id) is None:
+            raise InvalidRequest(
+                f"this process's staging area of store '{name}' does not have the rejected "
+                "change; resolve the coordination in the process that runs it",
+                coordination_id=coordination_id,
+                store=name,
+            )
+
+
 async def _deliver(store: Any, outcome: str, coordination_id: str) -> Any:
     """Call a store's commit or abort method, sync or async, and return its response."""
     method = getattr(store, f"{outcome}_transaction", None)

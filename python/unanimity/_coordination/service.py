@@ -1046,6 +1046,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
 
             outcome, asked = await deliver_again(self, coordination_id)
             reason = f"{asked} applied the decision on retry: {reason}"
+        elif outcome == "commit" and coordination_id not in (await self._ready()).active():
+            from .redelivery import check_held_here
+
+            await check_held_here(self, coordination_id)
         for store in self.stores.values():
             # A `StagedStore` applies or discards the changes that it rejected after the decision.
             if (settle := getattr(store, "settle_held", None)) is not None:

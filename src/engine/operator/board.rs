@@ -227,7 +227,7 @@ async fn write_all(this: Weak<Core>) {
 
 /// Shows the waiting requests, takes commands while it has work for them, and removes old notices.
 pub(crate) async fn watch(this: Weak<Core>) {
-    let (mut pause, mut trim_at) = (WATCH_INTERVAL, Instant::now() + TRIM_INTERVAL / 10);
+    let (mut pause, mut trim_at) = (WATCH_INTERVAL, Instant::now());
     loop {
         sleep(pause).await;
         let Some(core) = Core::running(&this) else { return };

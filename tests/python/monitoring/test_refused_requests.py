@@ -10,6 +10,7 @@ from unanimity import (
     CoordinationType,
     Inspector,
     InvalidRequest,
+    JournalEventBus,
     LockTimeout,
     MemoryStore,
     SqliteStore,
@@ -93,3 +94,17 @@ async def test_erase_removes_refusals_and_a_repeat_keeps_no_content(tmp_path):
     files = [it for it in tmp_path.glob("j.db*/**/*") if it.is_file()] + [*tmp_path.glob("j.db*")]
     kept = b"".join(it.read_bytes() for it in files if it.is_file())
     assert person.encode() not in kept and b"order-of-ann" not in kept
+
+
+async def test_the_latency_of_a_store_includes_choreographed_steps(tmp_path):
+    journal = tmp_path / "j.db"
+    stores, kind = {"stock": MemoryStore()}, CoordinationType.SAGA_CHOREOGRAPHY
+    async with CoordinationService(
+        stores, journal=journal, event_bus=JournalEventBus(journal)
+    ) as service:
+        async with service.transaction(coordination_type=kind) as tx:
+            tx.add("stock", "put", key="lamp", value=1, compensation=None)
+        await service.wait_for(tx.coordination_id)
+        latency = await service.latency()
+    assert [(it.coordination_type, it.count) for it in latency] == [(kind, 1)]
+    assert [(it.phase, it.count) for it in latency.stores if it.store] == [("step", 1)]

@@ -155,11 +155,12 @@ impl Search {
         names: &HashSet<String>,
     ) -> Result<u64, JournalError> {
         let Some(port) = journal.notices() else { return Ok(0) };
+        // The reason of an action has a date and a time, in which any small number may occur.
+        let is_number = self.subject.words().iter().any(|it| it.parse::<u64>().is_ok());
+        let least = if is_number { Mention::Certain } else { Mention::Possible };
         let is_about = |text: &str| {
             let run = text.split_once("//").map_or(text, |(run, _)| run);
-            names.contains(text)
-                || names.contains(run)
-                || self.subject.in_text(text) != Mention::None
+            names.contains(text) || names.contains(run) || self.subject.in_text(text) >= least
         };
         let mut delete = Vec::new();
         for topic in [Topic::Refused, Topic::Waiting] {

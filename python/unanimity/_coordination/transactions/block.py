@@ -226,11 +226,12 @@ class Transaction:
                     self.coordination_id, error, timeout_seconds, is_request=True
                 )
                 await name_blockers(self._service, error)
-                if timeout_seconds != 0:
-                    waited_ms = int((monotonic() - began) * 1000)
-                    result = True, "transaction.aborted.lock_timeout", str(error), waited_ms
-                    request = replace(self._request, participating_stores=[name])
-                    self._service._note_unsubmitted(request, result)
+            is_timeout = isinstance(error, LockTimeout)
+            if not (is_timeout and timeout_seconds == 0):
+                code = "transaction.aborted.lock_timeout" if is_timeout else str(error.code)
+                result = True, code, str(error), int((monotonic() - began) * 1000)
+                request = replace(self._request, participating_stores=[name])
+                self._service._note_unsubmitted(request, result)
             await self._check_enlisted()
             raise
         if self._unseen is not None:

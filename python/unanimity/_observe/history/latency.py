@@ -20,7 +20,7 @@ from ..._types import CoordinationType, TransactionState
 from ..._views.frames import Column, Framed, milliseconds, to_arrow, to_pandas
 from ..._views.model import State, Table, View
 from ..._views.viewed import Printed
-from .records import CoordinationRecord, microseconds
+from .records import CoordinationRecord, history_filter, microseconds
 
 LATENCY_COORDINATIONS_MAX = 10_000
 
@@ -105,17 +105,26 @@ class Latency(Sequence[LatencyRow], Printed, Framed):
         [('committed', 1)]
     """
 
-    def __init__(self, records: Iterable[CoordinationRecord], store: str | None = None) -> None:
-        """Compute the latencies of the finished `records`. `stores` is limited to `store`."""
+    def __init__(
+        self,
+        records: Sequence[CoordinationRecord],
+        store: str | None = None,
+        later: Iterable[CoordinationRecord] = (),
+    ) -> None:
+        """Compute the latencies of the finished `records`. `stores` is limited to `store`.
+
+        Of the `later` records, only the steps of their choreographed sagas count, in `stores`.
+        """
+        ids = {it.coordination_id for it in records}
         took: dict[tuple[CoordinationType, TransactionState], list[timedelta]] = defaultdict(list)
         calls: dict[tuple[str | None, str], list[timedelta]] = defaultdict(list)
         begun: list[datetime] = []
-        for record in records:
+        for record in (*records, *(it for it in later if it.saga_id in ids)):
             if record.duration is None:
                 continue
             if record._lock_wait:
                 calls[None, "lock wait"].append(record._lock_wait)
-            if record.has_begun:
+            if record.has_begun and record.coordination_id in ids:
                 took[record.coordination_type, record.state].append(record.duration)
                 begun.append(record.created_at)
             for name, phase, start, end in _calls_in(record):
@@ -185,6 +194,15 @@ def lock_timeouts(chosen: dict[str, Any], records: Sequence[CoordinationRecord])
     oldest = microseconds(records[-1].created_at) if len(records) == chosen["limit"] else None
     since = oldest or chosen["since"]
     return {**chosen, "since": since, "unstarted": "only", "failure_kind": "lock_timeout"}
+
+
+def with_hops(records: Sequence[CoordinationRecord]) -> dict[str, Any] | None:
+    """Select the period of the choreographed sagas among `records`, with their steps, if any."""
+    kind = CoordinationType.SAGA_CHOREOGRAPHY
+    began = [it.created_at for it in records if it.coordination_type is kind]
+    if not began:
+        return None
+    return history_filter(None, None, None, min(began), LATENCY_COORDINATIONS_MAX, outline=True)
 
 
 def _calls_in(

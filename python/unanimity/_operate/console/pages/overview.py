@@ -21,7 +21,7 @@ from ...._exceptions import LockError
 from ...._observe import health
 from ...._observe.alert_rules import AlertRules, Reading
 from ...._observe.history.census import RUN_STATES, Census
-from ...._observe.history.latency import Latency, lock_timeouts
+from ...._observe.history.latency import Latency, lock_timeouts, with_hops
 from ...._observe.history.records import CoordinationRecord, history_filter
 from ...._runtime.http_server import Response
 from ...._views.model import State, Table
@@ -326,7 +326,9 @@ def speed(context: PageContext, frame: Frame) -> Response:
     """Show throughput and latency."""
     sample = _recent(context, _SAMPLE, _FINISHED)
     rows = context.reader.history(lock_timeouts(_latest(_SAMPLE, _FINISHED), sample))
-    latency = Latency([*_without_runs(sample), *map(CoordinationRecord.from_engine, rows)])
+    later = context.reader.history(hops) if (hops := with_hops(sample)) else []
+    read = CoordinationRecord.from_engine
+    latency = Latency([*_without_runs(sample), *map(read, rows)], None, map(read, later))
     lengths, calls = (
         table(it.columns, it.rows, "No coordinations have finished yet.")
         for it in latency._view().sections
