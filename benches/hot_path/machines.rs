@@ -120,6 +120,7 @@ pub(crate) fn saga(count: u64) -> Ready {
 fn summary(number: u32) -> StepSummary {
     StepSummary {
         failure: None,
+        lock_wait_us: 0,
         operation_id: format!("0190a5f2-c3d4-7e8f-9a0b-000000000000:{number}"),
         state: StepState::Completed,
         attempts: 1,

@@ -28,6 +28,8 @@ fn end(number: u64) -> Record {
         store: Clone::clone(store),
         vote: Some("COMMIT".to_owned()),
         note: None,
+        resolution: None,
+        lock_wait_us: 0,
         prepare_asked_at: at(0),
         voted_at: at(1),
         delivery_asked_at: at(2),

@@ -53,7 +53,7 @@ from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup, is_in_projection
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_later
+from .._runtime.cleanup import run_later, run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
@@ -1151,7 +1151,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             if retried:
                 from .._observe.history.operators import retry_action
 
-                await self._record_action(*retry_action(listed, retried), reason)
+                await run_to_completion(self._record_action(*retry_action(listed, retried), reason))
         return retried
 
     # ---- inspection ----------------------------------------------------------------------------

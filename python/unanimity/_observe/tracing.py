@@ -260,6 +260,8 @@ class Tracing:
                 trace.span.set_attribute("unanimity.left_open", True)
                 trace.span.end()
             elif error is None:
+                if trace.has_begun and _is_left_open(future):
+                    trace.span.set_attribute("unanimity.left_open", True)
                 end_by_result(trace.span, future.result())
             else:
                 if trace.has_begun and isinstance(error, ServiceClosed):

@@ -14,6 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from faulty.tombstones import expire_tombstone
 from ledger import Ledger, request
 from operating.cli_journals import run as run_command
 from operating.cli_journals import wait_until_recorded
@@ -22,7 +23,6 @@ from servers.lock_backends import lock_node
 from servers.postgres_cluster import PostgresCluster
 from servers.server_places import free_port
 from suite import ROOT, sized
-from tombstones import expire_tombstone
 from unanimity import (
     CommitResult,
     ConfigError,

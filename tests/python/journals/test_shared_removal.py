@@ -2,7 +2,7 @@
 
 import pytest
 
-from tombstones import expire_tombstone
+from faulty.tombstones import expire_tombstone
 from unanimity import CoordinationService, MemoryStore
 from unanimity._coordination.internals import Internals
 

@@ -9,7 +9,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from tombstones import expire_tombstone
+from faulty.tombstones import expire_tombstone
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

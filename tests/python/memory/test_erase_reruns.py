@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from clusters.cluster_service import ClusterService
+from faulty.tombstones import expire_tombstone
 from rerun_features import until_recorded
 from servers.server_places import free_ports
-from tombstones import expire_tombstone
 from unanimity import CoordinationService, InvalidRequest, SqliteStore, durable
 from unanimity._coordination.internals import Internals
 from unanimity._governance.erasure.person import Person

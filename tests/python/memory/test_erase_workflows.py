@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from clusters.cluster_service import ClusterService
+from faulty.tombstones import expire_tombstone
 from servers.server_places import free_ports
 from suite import seed
-from tombstones import expire_tombstone
 from unanimity import (
     CoordinationRequest,
     CoordinationService,

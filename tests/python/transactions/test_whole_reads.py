@@ -18,12 +18,12 @@ import pytest
 
 import forked
 import suite
+from faulty.tombstones import expire_tombstone
 from programs import page_writer
 from servers.journal_databases import journal_dsn
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
-from tombstones import expire_tombstone
 from unanimity import (
     CommitResult,
     CoordinationService,

@@ -209,12 +209,8 @@ impl Replica {
                     && matches!(answer, Answer::Recorded)
                     && let Some(found) = self.ledger.coordination(id)
                 {
-                    let (run, owner) = (id.clone(), found.owner.clone());
-                    effects.push(Effect::MessageArrived {
-                        run,
-                        messages: found.message_count(),
-                        owner,
-                    });
+                    let (owner, messages) = (found.owner.clone(), found.message_count());
+                    effects.push(Effect::MessageArrived { run: id.clone(), messages, owner });
                 }
                 answer
             }

@@ -420,7 +420,7 @@ fn summary(mut failures: Vec<(&Host, ServerError)>) -> ServerError {
     let is_explained = failures.iter().any(|(_, error)| error.is_explained);
     let full = failures.into_iter().find(|(_, error)| error.is_full());
     let code = full.map(|(_, error)| error.code).unwrap_or_default();
-    ServerError { is_explained, code, ..ServerError::of_connecting(message) }
+    ServerError { code, is_explained, ..ServerError::of_connecting(message) }
 }
 
 /// A server's replication role.
