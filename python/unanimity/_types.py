@@ -329,7 +329,7 @@ class CoordinationResult(Viewed):
     ran the statements receives their output.
     """
     failure: Failure | None = field(default=None, repr=False, compare=False, kw_only=True)
-    """What has failed. It is None after a commit, and while the outcome is unknown."""
+    """The cause of the failure. It is None after a commit, and while the outcome is unknown."""
 
     # The engine sets this flag if the result is from an earlier request with the same id.
     _is_repeated = False

@@ -97,7 +97,9 @@ async def test_a_sql_projection_parks_at_the_failing_event_of_a_batch(address, t
         await reaches(service, position=4, parked_at_position=5, lag=4)
         assert await seen(service) == [1, 2, 3, 4]
         with console(tmp_path / "j.db") as ask:
-            assert re.search(r"lag.*balances\s*4\s*4", Outline(ask("/stores")).text)
+            # The console asks the service, which needs this event loop.
+            page = await asyncio.to_thread(ask, "/stores")
+            assert re.search(r"lag.*balances\s*4\s*4", Outline(page).text)
         async with CoordinationService({}, journal=tmp_path / "j.db") as other:
             with pytest.raises(InvalidRequest, match="a service that has this store"):
                 await other.mark_event_applied("balances", 5)

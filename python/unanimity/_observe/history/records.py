@@ -174,7 +174,7 @@ class CoordinationRecord(Drawn):
     completed_at: datetime | None
     saga_id: str | None = None
     failure: Failure | None = None
-    """What has failed, as in `CoordinationResult.failure`."""
+    """The cause of the failure, as in `CoordinationResult.failure`."""
 
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> CoordinationRecord:

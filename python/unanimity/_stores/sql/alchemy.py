@@ -147,7 +147,7 @@ def _compiled(statement: Any, rows: Sequence[_Row], dialect: Any) -> Any:
     if isinstance(statement, sqlalchemy.schema.ExecutableDDLElement):
         return statement.compile(dialect=dialect, **options)
     if isinstance(statement, sqlalchemy.Insert):
-        # Otherwise SQLAlchemy would fetch a generated key with a query or a RETURNING of its own.
+        # Otherwise SQLAlchemy would fetch a generated key with a separate query, or add RETURNING.
         statement = statement.inline()
         for column in statement.table.columns if dialect.name == "mysql" else ():
             if isinstance(column.default, sqlalchemy.Sequence) and not column.default.optional:
@@ -241,7 +241,7 @@ def _returned_columns(compiled: Any) -> dict[str, Any]:
     """Return the type of each column of a query or a RETURNING clause, by name."""
     columns = {it.keyname: it.type for it in compiled._result_columns}
     if len(columns) < len(compiled._result_columns) and not compiled.statement.is_select:
-        _reject("returns two columns with one name; give one of them a label()")
+        _reject("returns two columns with one name; call label() on one of them")
     return columns
 
 
