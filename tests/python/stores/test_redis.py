@@ -229,12 +229,12 @@ async def put_on_message() -> None:
 
 
 async def test_without_a_log_an_open_run_finishes_and_a_new_one_waits(tmp_path):
-    def opened():
-        stores, journal = {"cache": RedisStore(server.url())}, tmp_path / "journal.db"
+    def opened(**options):
+        stores, journal = {"cache": RedisStore(server.url(), **options)}, tmp_path / "journal.db"
         return CoordinationService(stores, journal=journal, workflows=[put_on_message])
 
     with RedisServer(*NO_LOG) as server:
-        async with opened() as service:
+        async with opened(may_lose_data=True) as service:
             earlier = await service.start_workflow(put_on_message)
         async with opened() as service:
             await service.send(earlier.id, "go")
