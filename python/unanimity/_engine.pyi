@@ -23,6 +23,7 @@ __all__ = [
     "HELD_LOCKS_KEY",
     "HISTORY_KEY",
     "POSTGRES_BARRIER",
+    "FAILURE_KINDS",
     "FLOOR_PREFIX",
     "COMPATIBLE_MODES",
     "ORIGIN_KEY",
