@@ -55,6 +55,16 @@ async def test_the_timeout_of_a_lock_in_a_block_is_listed(make_service):
         assert (found.coordination_id, found.has_begun) == ("t", False)
 
 
+async def test_a_refusal_is_not_listed_with_the_work_that_needs_an_operator(make_service):
+    async with make_service({"stock": MemoryStore()}) as service:
+        refused = await service.coordinate_transaction(put("t", "unknown"))
+        assert (await service.describe("t")).state.value == "failed"
+        assert await service.history(state=["committing", "failed"]) == []
+        assert [it.code for it in await service.history(state=["aborted", "failed"])] == [
+            refused.code
+        ]
+
+
 @pytest.mark.parametrize(
     "wrong", [{"metadata": "user=7"}, {"metadata": {"user": [7]}}, {"failure_kind": "typo"}]
 )

@@ -156,7 +156,8 @@ pub async fn history(
         unstarted = read(port, Topic::Waiting, &filter, id).await?;
         retain_waiting(journal, &mut unstarted, id.is_none()).await?;
     }
-    if wants(TransactionState::Aborted) || wants(TransactionState::Failed) {
+    // Without `Aborted`, `Failed` asks for the work that needs an operator, and a refusal needs none.
+    if wants(TransactionState::Aborted) {
         unstarted.extend(read(port, Topic::Refused, &filter, id).await?);
     }
     found.extend(unstarted.into_iter().map(|it| filter.listed(it)));
