@@ -233,6 +233,8 @@ async def test_the_id_of_an_erased_run_starts_a_new_run_once_it_is_free(service,
     assert "her diary" not in (await service.history()).to_json()
     assert await service.describe("independent-9") is not None
     await expire_tombstone(service, "run")
+    if child_id:
+        await expire_tombstone(service, child_id)
     assert await result_for("cy", "new") == "new"
     assert await service.stores["cache"].get("note") == "new"
 

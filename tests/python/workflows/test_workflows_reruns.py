@@ -1118,7 +1118,8 @@ async def test_a_rerun_asks_whether_the_cleanup_has_undone_a_step(answer, calls,
     async with memory_service(workflows=[order, deliver]) as service:
         run = await failed(service, order)
         world.fix()
-        for no_answer in ({}, {"allow": ["ship"]}, {"from_step": "ship"}):
+        failed_step = "deliver" if is_in_child else "ship"
+        for no_answer in ({}, {"allow": ["ship"]}, {"from_step": failed_step}):
             with pytest.raises(InvalidRequest, match=r"refund\(\) cleaned up.*allow=\['refund'\]"):
                 await run.rerun(**no_answer)
         for dry_run in (True, False):
