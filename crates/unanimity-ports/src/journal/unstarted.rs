@@ -156,7 +156,7 @@ pub async fn history(
         unstarted = read(port, Topic::Waiting, &filter, id).await?;
         retain_waiting(journal, &mut unstarted, id.is_none()).await?;
     }
-    // Without `Aborted`, `Failed` asks for the work that needs an operator, and a refusal needs none.
+    // Without `Aborted`, `Failed` asks for work that needs an operator. A refusal needs none.
     if wants(TransactionState::Aborted) {
         unstarted.extend(read(port, Topic::Refused, &filter, id).await?);
     }
