@@ -11,7 +11,6 @@ from contextlib import closing
 
 import psycopg
 import pytest
-from redis import Redis
 
 from ledger import Ledger
 from operating.cli_journals import run
@@ -90,16 +89,21 @@ class Shop:
             "mysql": ("unanimity_prepared", "SUBSTRING_INDEX(xid, 'unanimity:', 1)", "attempt"),
         }[self.kind]
 
+    def redis(self):
+        from redis import Redis  # `make test` does not install it.
+
+        return Redis.from_url(self.place, decode_responses=True)
+
     def markers(self):
         if self.kind == "redis":
-            with Redis.from_url(self.place, decode_responses=True) as client:
+            with self.redis() as client:
                 return set(client.zunion(client.keys("unanimity:committed:*")))
         table, id, _ = self.marker_columns()
         return {it for (it,) in self.sql(f"SELECT {id} FROM {table}")}
 
     def backdate(self, name, second=0):
         if self.kind == "redis":
-            with Redis.from_url(self.place) as client:
+            with self.redis() as client:
                 (key,) = client.keys("unanimity:committed:*")
                 client.zadd(key, {name: f"-157783680{second}000777"})
             return
