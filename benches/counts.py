@@ -105,7 +105,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--counted", type=Path, help="a file of counts: nothing is counted")
     parser.add_argument("--against", type=Path, help="compare with the build in this checkout")
     parser.add_argument("--pause", type=float, default=0.0, help="seconds to block in each step")
-    folder = _ROOT / "docs" / "internals"
+    folder = _ROOT / "benches" / "results"
     parser.add_argument("--folder", type=Path, default=folder, help="where counts are kept")
     given = parser.parse_args()
     if given.words and given.accept:

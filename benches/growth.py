@@ -28,7 +28,7 @@ from growth_page import AXES, LARGE_THINGS, Axis, Row, cliffs, held_up, page, pl
 from summary import shortened
 
 _ROOT = Path(__file__).resolve().parent.parent
-_PAGE = _ROOT / "docs" / "internals" / "growth.md"
+_PAGE = _ROOT / "benches/results/growth.md"
 _KEPT = _PAGE.with_suffix(".jsonl")
 # Separate from the benchmarks' plots, which are generated from other results.
 _PLOTS = _PAGE.with_suffix("")

@@ -31,7 +31,7 @@ bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready
 	$(MAKE) $(CLIENTS_VENV)/ready
 	$(BENCH_VENV)/bin/python benches/run.py $(or $(BENCH),--page)
 
-# make bench-growth     how rate and memory go with size, as docs/internals/growth.md (a quarter of an hour)
+# make bench-growth     how rate and memory go with size, as benches/results/growth.md (a quarter of an hour)
 bench-growth: $(BENCH_VENV)/ready
 	$(MAKE) python RELEASE=1
 	$(BENCH_VENV)/bin/python benches/growth.py $(BENCH)

@@ -1,4 +1,4 @@
-"""Writes the API reference in `docs/reference/api` from the docstrings: `make docs`.
+"""Writes the pages of the API reference from the docstrings: `make docs`.
 
 These pages can be read in the repository, without building the site. The sources are parsed
 instead of imported, so the result depends neither on the engine nor on installed frameworks.
@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from reference import BEGINNING, PAGES, Page
+from reference import EXTENSION_METHODS, INDEX, PAGES, PARTS, SERVICE, Page
 
 ROOT = Path(__file__).parents[1]
-FOLDER = ROOT / "docs" / "reference" / "api"
+DOCS = ROOT / "docs"
 
 _NOTICE = "<!-- `make docs` writes this page from the docstrings. -->"
 _SECTION = re.compile(
@@ -43,18 +43,27 @@ class Definition:
     doc: str
 
 
-def pages() -> dict[str, str]:
-    """The text of each page, by file name."""
+def pages() -> dict[Path, str]:
+    """The text of each page."""
     texts = {}
     described: _Described = {}
-    index = ["# API reference", "", _NOTICE, "", BEGINNING, "| subject | names |", "| --- | --- |"]
-    for page in PAGES:
-        parts = [f"# {page.title}", _NOTICE, page.about, *_parts_of(page, described)]
-        texts[f"{page.name}.md"] = "\n\n".join(filter(None, parts)) + "\n"
-        names = dict.fromkeys(name.rpartition(".")[2] for name in page.names)
-        links = ", ".join(f"[`{name}`]({page.name}.md#{name.lower()})" for name in names)
-        index.append(f"| [{page.title}]({page.name}.md) | {links} |")
-    return {**texts, "README.md": "\n".join([*index, ""])}
+    index = [f"# {INDEX.title}", "", _NOTICE, "", INDEX.about]
+    for title, part in PARTS.items():
+        index += [f"## {title}", "", "| subject | names |", "| --- | --- |"]
+        for page in part:
+            parts = [f"# {page.title}", _NOTICE, page.about, *_parts_of(page, described)]
+            texts[DOCS / page.path] = "\n\n".join(filter(None, parts)) + "\n"
+            names = dict.fromkeys(name.rpartition(".")[2] for name in page.names)
+            path = INDEX.link_to(page.path)
+            links = ", ".join(f"[`{name}`]({path}#{name.lower()})" for name in names)
+            index.append(f"| [{page.title}]({path}) | {links} |")
+        index.append("")
+    return {**texts, DOCS / INDEX.path: "\n".join(index)}
+
+
+def written() -> list[Path]:
+    """The pages that an earlier run has written."""
+    return [path for path in DOCS.rglob("*.md") if _NOTICE in path.read_text("utf-8")]
 
 
 def _parts_of(page: Page, described: _Described) -> Iterator[str]:
@@ -78,7 +87,23 @@ def _parts_of(page: Page, described: _Described) -> Iterator[str]:
         methods = {key: it for key, it in public.items() if _is_method(it.node)}
         fields = [_field(key, it) for key, it in public.items() if key not in methods]
         yield "\n".join(["Members:", "", *fields]) if fields else ""
+        if name == SERVICE:
+            yield from _links_to_extensions(page)
+            methods = {key: it for key, it in methods.items() if key not in EXTENSION_METHODS}
         yield from _methods(page, short, methods, described)
+    if page.service_methods:
+        module, _, short = SERVICE.rpartition(".")
+        members = members_of(find(module, short))
+        yield "## Methods of the service"
+        yield from _methods(
+            page, short, {it: members[it] for it in page.service_methods}, described
+        )
+
+
+def _links_to_extensions(page: Page) -> Iterator[str]:
+    for other in (it for it in PAGES if it.service_methods):
+        names = ", ".join(f"`{name}`" for name in other.service_methods)
+        yield f"In the [{other.title}]({page.link_to(other.path)}#methods-of-the-service): {names}."
 
 
 def _methods(
@@ -87,12 +112,13 @@ def _methods(
     """Describe the methods of a class, and link to those that another class has described."""
     links, sections = [], []
     for name, method in methods.items():
-        signature, link = _signature(name, method.node), f"{page.name}.md#{(owner + name).lower()}"
+        signature, link = _signature(name, method.node), f"{page.path}#{(owner + name).lower()}"
         first, same = described.setdefault((name, method.doc), (link, signature))
         if first != link and same == signature:
-            links.append(f"[`{name}`]({first})")
+            links.append(f"[`{name}`]({page.link_to(first)})")
             continue
-        text = _markdown(method.doc) if first == link else f"See [its description]({first})."
+        elsewhere = f"See [its description]({page.link_to(first)})."
+        text = _markdown(method.doc) if first == link else elsewhere
         sections += [f"### {owner}.{name}", f"```python\n{signature}\n```", text]
     yield f"Shared methods: {', '.join(links)}." if links else ""
     yield from sections
@@ -234,8 +260,8 @@ def _markdown(doc: str) -> str:
 
 
 if __name__ == "__main__":
-    FOLDER.mkdir(exist_ok=True)
-    for old in FOLDER.glob("*.md"):
+    current = pages()
+    for old in written():
         old.unlink()
-    for file_name, text in pages().items():
-        (FOLDER / file_name).write_text(text, "utf-8")
+    for file, text in current.items():
+        file.write_text(text, "utf-8")

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from reference import BEGINNING, PAGES
+from reference import EXTENSION_METHODS, INDEX, PAGES, PARTS, SERVICE
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -29,6 +29,7 @@ _FOLDERS = {
     "how-to": "How to",
     "reference": "Reference",
     "operate": "Operate",
+    "extensions": "Extensions",
     "internals": "Internals",
 }
 _LOADED = re.compile(
@@ -48,6 +49,10 @@ _OF_STORES = """
         - "!^_"
         - "!^(for_service|is_volatile|prepared_list_is_exclusive)$"
         - "!^compensa(ble|tion)_"
+"""
+_OF_SERVICE = f"""
+    options:
+      filters: ["!^_", "!^({"|".join(EXTENSION_METHODS)})$"]
 """
 
 
@@ -81,33 +86,48 @@ def main() -> int:
 
 def menu() -> str:
     """The pages by folder, in the order of the index, as TOML."""
-    pages = re.findall(r"\]\(([\w/-]+\.md)\)", (DOCS / "README.md").read_text("utf-8"))
+    pages = _pages_in("README.md")
     parts = ['{ "Home" = "README.md" }']
     for folder, title in _FOLDERS.items():
         entries = [f'"{page}"' for page in pages if page.startswith(f"{folder}/")]
         if folder == "learn":
             entries.append('{ "Examples" = "examples/README.md" }')
         if folder == "reference":
-            names = ["README", *(page.name for page in PAGES)]
-            own = ", ".join(f'"reference/api/{name}.md"' for name in names)
+            own = ", ".join(f'"{it.path}"' for it in (INDEX, *PAGES) if it.path.startswith(folder))
             entries.remove('"reference/api/README.md"')
             entries.insert(0, f'{{ "API reference" = [{own}] }}')
+        if folder == "extensions":
+            entries = [_menu_of_extension(entry.strip('"')) for entry in entries]
         if folder == "internals":
             entries.append('{ "Decisions" = "internals/decisions/README.md" }')
         parts.append(f'{{ "{title}" = [{", ".join(entries)}] }}')
     return f"[{', '.join(parts)}]"
 
 
+def _menu_of_extension(index: str) -> str:
+    title = (DOCS / index).read_text("utf-8").splitlines()[0].lstrip("# ")
+    pages = ", ".join(f'"{page}"' for page in [index, *_pages_in(index)])
+    return f'{{ "{title}" = [{pages}] }}'
+
+
+def _pages_in(index: str) -> list[str]:
+    """The pages in or below the folder of an index that it links to, each once."""
+    links = re.findall(r"\]\(([\w/-]+\.md)\)", (DOCS / index).read_text("utf-8"))
+    return [Path(index).parent.joinpath(link).as_posix() for link in dict.fromkeys(links)]
+
+
 def index_for_programs() -> Iterator[str]:
-    """The index as lists of links, each with its purpose."""
+    """The indexes as lists of links, each with its purpose."""
     heading = ""
-    for line in (DOCS / "README.md").read_text("utf-8").splitlines():
-        if line.startswith("## "):
-            heading = f"\n{line}\n\n"
-        purpose, _, links = line.strip("| ").partition(" | ")
-        for title, page in re.findall(r"\[([^]]+)\]\(([\w/-]+\.md)\)", links):
-            yield f"{heading}- [{title}]({page}): {purpose}"
-            heading = ""
+    for index in [DOCS / "README.md", *sorted(DOCS.glob("extensions/*/README.md"))]:
+        folder = index.parent.relative_to(DOCS)
+        for line in index.read_text("utf-8").splitlines():
+            if line.startswith("#"):
+                heading = f"\n## {line.lstrip('# ')}\n\n"
+            purpose, _, links = line.strip("| ").partition(" | ")
+            for title, page in re.findall(r"\[([^]]+)\]\(([\w/-]+\.md)\)", links):
+                yield f"{heading}- [{title}]({(folder / page).as_posix()}): {purpose}"
+                heading = ""
 
 
 def examples() -> dict[str, str]:
@@ -135,16 +155,21 @@ def examples() -> dict[str, str]:
 def api() -> dict[str, str]:
     """The pages that replace those of `api_pages.py` on the site, where types become links."""
     pages = {}
-    index = ["# API reference", "", BEGINNING, "| subject | names |", "| --- | --- |"]
     for page in PAGES:
         parts = [f"# {page.title}", page.about]
         for name in page.names:
-            options = _NO_METHODS if not page.has_methods else ""
+            options = _OF_SERVICE if name == SERVICE else "" if page.has_methods else _NO_METHODS
             parts.append(f"::: {name}{_OF_STORES if '.stores.' in name else options}")
-        pages[f"reference/api/{page.name}.md"] = "\n\n".join([*parts, ""])
-        names = ", ".join(f"`{name.rpartition('.')[2]}`" for name in page.names)
-        index.append(f"| [{page.title}]({page.name}.md) | {names} |")
-    return {**pages, "reference/api/README.md": "\n".join([*index, ""])}
+        parts += [f"::: {SERVICE}.{name}" for name in page.service_methods]
+        pages[page.path] = "\n\n".join([*parts, ""])
+    index = [f"# {INDEX.title}", "", INDEX.about]
+    for title, part in PARTS.items():
+        index += [f"## {title}", "", "| subject | names |", "| --- | --- |"]
+        for page in part:
+            names = ", ".join(f"`{name.rpartition('.')[2]}`" for name in page.names)
+            index.append(f"| [{page.title}]({INDEX.link_to(page.path)}) | {names} |")
+        index.append("")
+    return {**pages, INDEX.path: "\n".join(index)}
 
 
 def decisions() -> dict[str, str]:
@@ -164,6 +189,8 @@ def _as_the_generator_reads(text: str, page: Path) -> str:
         lambda link: f"]({up}examples/{link[1]}{'' if link[1].endswith('.ipynb') else '.md'})",
         text,
     )
+    # The site has no page for the other files of the repository.
+    text = re.sub(r"\[([^]]+)\]\((?:\.\./)+((?:benches|tests)/[^)]+)\)", r"\1 (`\2`)", text)
     text = re.sub(r"\]\(((?:[\w.]+/)*decisions/)\)", r"](\1README.md)", text)
     return "\n".join([*_indented(text.splitlines()), ""])
 

@@ -6,6 +6,7 @@ and that each class has an example that runs.
 
 from __future__ import annotations
 
+import posixpath
 from dataclasses import dataclass
 
 BEGINNING = """\
@@ -25,23 +26,31 @@ from unanimity.testing import memory_service
 
 @dataclass(frozen=True)
 class Page:
-    """One page: its file name, title, introduction, and names in order."""
+    """One page: its path in `docs`, title, introduction, and names in order."""
 
-    name: str
+    path: str
     title: str
     about: str
     names: tuple[str, ...]
     has_methods: bool = True
     """Whether the methods are listed, or are those of another class."""
+    service_methods: tuple[str, ...] = ()
+    """The methods of `CoordinationService` that are described here instead of with their class."""
+
+    def link_to(self, other: str) -> str:
+        """The path of another page, relative to this one."""
+        return posixpath.relpath(other, posixpath.dirname(self.path))
 
 
 def _names(module: str, names: str) -> tuple[str, ...]:
     return tuple(f"{module}.{name}" for name in names.split())
 
 
-PAGES = (
+SERVICE = "unanimity.CoordinationService"
+INDEX = Page("reference/api/README.md", "API reference", BEGINNING, ())
+_OF_THE_SERVICE = (
     Page(
-        "service",
+        "reference/api/service.md",
         "The service",
         "Runs transactions, and reports their status.",
         _names(
@@ -51,13 +60,10 @@ PAGES = (
             "TransactionState CoordinationType CoordinationPlan StorePart CoordinationContext "
             "ICoordinationService",
         )
-        + _names(
-            "unanimity.memory", "Memory Fact FactVersion DocumentChanges MemoryChange Relation"
-        )
         + _names("unanimity.sharding", "shard_of shards_of"),
     ),
     Page(
-        "sagas",
+        "reference/api/sagas.md",
         "Sagas",
         "Steps that run in sequence, and are compensated if one fails.",
         _names(
@@ -67,23 +73,7 @@ PAGES = (
         + _names("unanimity.barrier", "barrier Barrier First AlreadyCompensated"),
     ),
     Page(
-        "workflows",
-        "Workflows",
-        "Ordinary functions that either complete or are compensated, even across crashes.",
-        _names(
-            "unanimity.durable",
-            "workflow step transaction saga sleep receive now random uuid4 run_id patched "
-            "call map remote start_child continue_as_new publish Queue QueueSummary Schedule "
-            "QueueHandle QueueChange RerunPlan PlannedStep BulkResult "
-            "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
-            "ServiceDraft DraftOutdated "
-            "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
-            "WorkflowStep WorkflowFailure WorkflowMessage WorkflowSummary StepFailed "
-            "WorkflowCancelled WorkflowTimedOut heartbeat info WorkflowInfo",
-        ),
-    ),
-    Page(
-        "stores",
+        "reference/api/stores.md",
         "Stores",
         "The built-in stores, and the requests and responses of a custom store.",
         _names(
@@ -100,19 +90,18 @@ PAGES = (
         ),
     ),
     Page(
-        "history",
+        "reference/api/history.md",
         "History and views",
         "Records from the journal, and views of them.",
         _names(
             "unanimity",
             "Inspector "
             "History CoordinationRecord StoreRecord Timeline TimelineEntry Overview Latency "
-            "LatencyRow StoreLatency StuckWork RecoveryReport Comparison Difference Erasure "
-            "StoreErasure",
+            "LatencyRow StoreLatency StuckWork RecoveryReport Comparison Difference",
         ),
     ),
     Page(
-        "locks",
+        "reference/api/locks.md",
         "Locks",
         "Prevent two programs from doing the same work at the same time.",
         _names(
@@ -123,7 +112,7 @@ PAGES = (
         ),
     ),
     Page(
-        "events",
+        "reference/api/events.md",
         "Events",
         "Carry events between tasks, processes and machines, and store histories of them.",
         _names(
@@ -136,7 +125,7 @@ PAGES = (
         + _names("unanimity.aggregates", "Aggregates event new_events upcast"),
     ),
     Page(
-        "operate",
+        "reference/api/configuration.md",
         "Configuration, clusters, metrics and alerts",
         "These classes configure a service, run a Raft node, and send metrics and alerts.",
         _names(
@@ -147,11 +136,11 @@ PAGES = (
         ),
     ),
     Page(
-        "blocking",
+        "reference/api/without-asyncio.md",
         "Without asyncio",
         "`unanimity.sync` has the same classes with the same methods, which block: leave out "
         "`await`, and write `with` for `async with`. See also [programs without "
-        "asyncio](../../how-to/blocking.md).",
+        "asyncio](../../how-to/without-asyncio.md).",
         _names(
             "unanimity.sync",
             "CoordinationService Transaction Saga Memory MemoryStore FileStore SqliteStore "
@@ -164,26 +153,16 @@ PAGES = (
         has_methods=False,
     ),
     Page(
-        "frameworks",
-        "Frameworks",
+        "reference/api/fastapi.md",
+        "FastAPI and Starlette",
         "Each of these modules needs its framework, which you install yourself.",
         _names("unanimity.contrib.starlette", "service_lifespan service_of")
         + _names(
             "unanimity.contrib.fastapi", "Service BlockingService get_service service_lifespan"
-        )
-        + _names("unanimity.contrib.django", "atomic database_store get_service close_service")
-        + _names(
-            "unanimity.contrib.celery",
-            "TaskStore send_after_commit serve_in_workers task_request attempt_id",
-        )
-        + _names("unanimity.contrib.langgraph", "LangGraphCheckpointer LangGraphStore")
-        + _names("unanimity.contrib.langchain", "LangChainStore")
-        + _names("unanimity.contrib.llama_index", "LlamaIndexStore")
-        + _names("unanimity.contrib.openai_agents", "MemorySession")
-        + _names("unanimity.contrib.pydantic_ai", "UnanimityDurability send_answer"),
+        ),
     ),
     Page(
-        "errors",
+        "reference/api/exceptions.md",
         "Exceptions",
         "Each exception is a `UnanimityError`, whose `code` is an [error code](../errors.md).",
         _names(
@@ -196,7 +175,7 @@ PAGES = (
         ),
     ),
     Page(
-        "testing",
+        "reference/api/testing.md",
         "Testing",
         "Test your own store, and your program under crashes and lost responses.",
         _names(
@@ -207,3 +186,54 @@ PAGES = (
         ),
     ),
 )
+_OF_EXTENSIONS = (
+    Page(
+        "extensions/workflows/api.md",
+        "Workflow API",
+        "Ordinary functions that either complete or are compensated, even across crashes.",
+        _names(
+            "unanimity.durable",
+            "workflow step transaction saga sleep receive now random uuid4 run_id patched "
+            "call map remote start_child continue_as_new publish Queue QueueSummary Schedule "
+            "QueueHandle QueueChange RerunPlan PlannedStep BulkResult "
+            "ScheduleSummary ChildRun StreamItem "
+            "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
+            "WorkflowStep WorkflowFailure WorkflowMessage WorkflowSummary StepFailed "
+            "WorkflowCancelled WorkflowTimedOut heartbeat info WorkflowInfo",
+        ),
+        service_methods=(
+            *("start_workflow", "get_workflow", "list_workflows", "cancel_workflows"),
+            *("retry_workflows", "rerun_workflows", "schedule", "get_schedule", "schedules"),
+            *("get_queue", "queues"),
+        ),
+    ),
+    Page(
+        "extensions/memory/api.md",
+        "Memory API",
+        "An agent's memory, changes that wait for a review, and the erasure of personal data.",
+        _names("unanimity.memory", "Memory Fact FactVersion DocumentChanges MemoryChange Relation")
+        + _names(
+            "unanimity.durable", "Draft DraftDecision KeyChange Proposal ServiceDraft DraftOutdated"
+        )
+        + _names("unanimity", "Erasure StoreErasure"),
+        service_methods=("draft", "drafts", "get_draft", "erase"),
+    ),
+    Page(
+        "extensions/integrations/api.md",
+        "Integration API",
+        "Each of these modules needs its framework, which you install yourself.",
+        _names("unanimity.contrib.django", "atomic database_store get_service close_service")
+        + _names(
+            "unanimity.contrib.celery",
+            "TaskStore send_after_commit serve_in_workers task_request attempt_id",
+        )
+        + _names("unanimity.contrib.langgraph", "LangGraphCheckpointer LangGraphStore")
+        + _names("unanimity.contrib.langchain", "LangChainStore")
+        + _names("unanimity.contrib.llama_index", "LlamaIndexStore")
+        + _names("unanimity.contrib.openai_agents", "MemorySession")
+        + _names("unanimity.contrib.pydantic_ai", "UnanimityDurability send_answer"),
+    ),
+)
+PARTS = {"The coordination service": _OF_THE_SERVICE, "Extensions": _OF_EXTENSIONS}
+PAGES = _OF_THE_SERVICE + _OF_EXTENSIONS
+EXTENSION_METHODS = [name for page in PAGES for name in page.service_methods]

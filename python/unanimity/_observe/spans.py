@@ -1,7 +1,7 @@
 """The spans of one coordination: their names, their attributes and how they end.
 
-`tracing` starts and stores them. `docs/how-to/tracing.md` lists the names and attributes.
-Invariant: each span is ended exactly once.
+`tracing` starts and stores them. `docs/extensions/integrations/tracing.md` lists the names and
+attributes. Invariant: each span is ended exactly once.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
     try:
         status = asyncio.run(configured_status(config, default_arguments(config)))
     except UnanimityError as error:
-        yield bad("quorum", str(error), "start the nodes; see docs/operate/operations.md")
+        yield bad("quorum", str(error), "start the nodes; see docs/operate/cluster.md")
         return
     yield from quorum_findings(status)
     for problem in services_without_journal(status):

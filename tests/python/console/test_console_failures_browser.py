@@ -191,7 +191,9 @@ def picture_for_the_guide(page: Page) -> None:
     )
     steps = page.locator(".steps").bounding_box()
     area = {"x": 0, "y": 0, "width": 1200, "height": steps["y"] + steps["height"] + 30}
-    page.screenshot(path=ROOT / "docs/how-to/failed-run.png", full_page=True, clip=area)
+    page.screenshot(
+        path=ROOT / "docs/extensions/workflows/failed-run.png", full_page=True, clip=area
+    )
 
 
 @durable.step

@@ -1,7 +1,7 @@
 """The kill matrix: SIGKILL at each crash point, recovery in a new process, and an atomicity check.
 
 The stores, the journal and the processes are real. The cases are in `crash.points`; the gate runs a
-sample of them. docs/internals/crash-matrix.md lists their points. UPDATE_DOCS=1 rewrites that page;
+sample of them. crash-matrix.md lists their points. UPDATE_DOCS=1 rewrites that page;
 otherwise a test checks that it is up to date.
 """
 
@@ -30,7 +30,7 @@ from servers.redis_server import RedisServer
 from suite import EXHAUSTIVE, ROOT, kill_sample
 from suite_rules import integration_if
 
-PAGE = ROOT / "docs" / "internals" / "crash-matrix.md"
+PAGE = ROOT / "tests/python/crashes/crash-matrix.md"
 TRIED = kill_sample(CASES)
 WITH_OPTIONAL = [case for case in TRIED if EXHAUSTIVE or {"mysql", "redis"} - case.bystanders]
 AT_ONCE = 3

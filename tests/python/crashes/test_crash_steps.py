@@ -1,7 +1,7 @@
 """The kill matrix of steps: SIGKILL at each crash point of sagas and eventual coordinations.
 
 The stores, the journal and the processes are real. The cases are in `crash.step_points`; the gate
-runs a sample of them. crash-matrix-steps.md lists their points. UPDATE_DOCS=1 rewrites that page;
+runs a sample of them. saga-crash-matrix.md lists their points. UPDATE_DOCS=1 rewrites that page;
 otherwise a test checks that it is up to date.
 """
 
@@ -28,7 +28,7 @@ from servers.postgres_cluster import PostgresCluster
 from servers.redis_server import RedisServer
 from suite import ROOT, kill_sample
 
-PAGE = ROOT / "docs" / "internals" / "crash-matrix-steps.md"
+PAGE = ROOT / "tests/python/crashes/saga-crash-matrix.md"
 AT_ONCE = 3
 TRIED = kill_sample(CASES)
 LANES = 2

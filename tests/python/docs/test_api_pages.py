@@ -36,9 +36,9 @@ EXPLAINED = {
 
 
 def test_the_pages_are_those_of_the_docstrings() -> None:
-    kept = {path.name: path.read_text("utf-8") for path in api_pages.FOLDER.glob("*.md")}
+    kept = {path: path.read_text("utf-8") for path in api_pages.written()}
     current = api_pages.pages()
-    outdated = [name for name in sorted(kept | current) if kept.get(name) != current.get(name)]
+    outdated = [path for path in sorted(kept | current) if kept.get(path) != current.get(path)]
     assert outdated == [], "run `python website/api_pages.py`"
 
 

@@ -1,4 +1,4 @@
-"""docs/how-to/blocking.md and its example are accurate."""
+"""docs/how-to/without-asyncio.md and its example are accurate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""operations.md is accurate: its program prints what is shown, and it lists every argument."""
+"""cluster.md is accurate: its program prints what is shown, and it lists every argument."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from servers.server_places import free_ports
 from suite import ROOT
 from unanimity import RaftConsensusService
 
-TEXT = (ROOT / "docs" / "operate" / "operations.md").read_text()
+TEXT = (ROOT / "docs/operate/cluster.md").read_text()
 
 
 def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:

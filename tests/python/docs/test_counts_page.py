@@ -17,7 +17,7 @@ from suite import ROOT
 
 pytestmark = pytest.mark.long
 
-KEPT = ROOT / "docs" / "internals" / "counts.jsonl"
+KEPT = ROOT / "benches/results/counts.jsonl"
 
 
 def gate(*arguments: str | Path, timeout: float = 60) -> subprocess.CompletedProcess[str]:

@@ -1,22 +1,38 @@
-"""The documentation index links to every page exactly once."""
+"""Each page is in one index, and the links between pages resolve."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
+
+import pytest
 
 from suite import ROOT
 
 DOCS = ROOT / "docs"
 
 
+def pages_in(index: str, folder: Path) -> list[Path]:
+    return [(folder / link).resolve() for link in re.findall(r"\]\(([^)]+\.md)\)", index)]
+
+
 def test_every_page_is_in_the_index_once() -> None:
-    parts = (DOCS / "README.md").read_text(encoding="utf-8").split("## Start a new service")
+    parts = (DOCS / "README.md").read_text(encoding="utf-8").split("### Start a new service")
     # The porting path is a selection from the other sections.
-    porting, links = (re.findall(r"\]\(([^)]+\.md)\)", part) for part in parts)
+    porting, links = (pages_in(part, DOCS) for part in parts)
+    assert len(porting) == 10
     links += set(porting) - set(links)
     # The folder of decisions is linked as a whole.
-    pages = [path.relative_to(DOCS).as_posix() for path in DOCS.glob("*/*.md")]
-    assert sorted(links) == sorted([*pages, "reference/api/README.md"])
+    pages = [*DOCS.glob("*/*.md"), *DOCS.glob("*/*/README.md")]
+    assert sorted(it for it in links if it.is_relative_to(DOCS)) == sorted(pages)
+
+
+@pytest.mark.parametrize("name", ["workflows", "memory", "integrations"])
+def test_every_page_of_an_extension_is_in_its_index_once(name: str) -> None:
+    index = DOCS / "extensions" / name / "README.md"
+    links = pages_in(index.read_text(encoding="utf-8"), index.parent)
+    own = [index, *(it for it in links if it.parent == index.parent)]
+    assert sorted(own) == sorted(index.parent.glob("*.md"))
 
 
 def test_programs_are_shown_the_program_of_the_readme() -> None:

@@ -11,7 +11,7 @@ from suite import ROOT
 from unanimity import UnanimityError
 from unanimity._config.keys import KEYS
 
-_PAGE = next(ROOT.glob("docs/**/errors.md"))
+_PAGE = ROOT / "docs/reference/errors.md"
 _FAMILIES = (
     "config consensus events eventual journal lock memory operation request saga service step "
     "store transaction workflow draft revert"

@@ -13,7 +13,7 @@ from suite import ROOT
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs" / "internals" / "growth.md"
+PAGE = ROOT / "benches/results/growth.md"
 PRINT = """
 import json, sys
 from growth_page import page, plots_of

@@ -13,31 +13,31 @@ from suite import ROOT
 
 DOCS = ROOT / "docs"
 STEP_BY_STEP = [
-    "how-to/blocking",
-    "how-to/child-workflows",
+    "extensions/memory/review-and-revert",
+    "extensions/workflows/child-workflows",
+    "extensions/workflows/debounce",
+    "extensions/workflows/debug-a-failed-run",
+    "extensions/workflows/pause-and-rerun",
+    "extensions/workflows/queues",
+    "extensions/workflows/schedules",
+    "extensions/workflows/streams",
+    "extensions/workflows/workers",
     "how-to/choreography",
-    "how-to/debounce",
-    "how-to/debugging",
-    "how-to/drafts",
     "how-to/events#Write handlers",
-    "how-to/incidents",
     "how-to/last-resource",
     "how-to/locks",
     "how-to/outbox",
     "how-to/projections",
-    "how-to/queues",
     "how-to/sagas",
-    "how-to/schedules",
-    "how-to/streams",
     "how-to/views",
-    "operate/workers",
-    pytest.param("how-to/agent-frameworks", marks=pytest.mark.long),
+    "how-to/without-asyncio",
+    pytest.param("extensions/integrations/agent-frameworks", marks=pytest.mark.long),
     pytest.param("how-to/fastapi", marks=pytest.mark.long),
 ]
 # The failures that a page provokes, which are logged.
 FAILURES = {
-    "how-to/debugging": "KeyError: 'address'",
-    "how-to/incidents": "ValueError: no address",
+    "extensions/workflows/debug-a-failed-run": "KeyError: 'address'",
+    "extensions/workflows/pause-and-rerun": "ValueError: no address",
     "how-to/events#Write handlers": "Permanent: no template (at page.py:13 in mail)",
 }
 # Allows `await` outside a function, as `python -m asyncio` does.

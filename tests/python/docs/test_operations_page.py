@@ -1,4 +1,4 @@
-"""operations.md is accurate: its commands are run, in its order, on simulated machines.
+"""cluster.md is accurate: its commands are run, in its order, on simulated machines.
 
 A machine is a folder with its own /etc/unanimity and /var/lib/unanimity, a port for its address,
 and a `systemctl` that starts and stops the unit's command. The nodes are real processes.
@@ -24,7 +24,7 @@ from clusters.raft_cluster import SECRET
 from servers.server_places import free_ports
 from suite import ROOT, SUPPORT
 
-TEXT = (ROOT / "docs" / "operate" / "operations.md").read_text()
+TEXT = (ROOT / "docs/operate/cluster.md").read_text()
 # By heading: the machines, the commands, and the output that is shown for them.
 BLOCKS = {
     heading: re.findall(r"```sh\n# on ([^\n]+)\n(.*?)```(?:\n\n```text\n(.*?)```)?", section, re.S)

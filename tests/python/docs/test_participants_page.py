@@ -1,4 +1,4 @@
-"""participants.md is accurate: its program prints what it says, and it has every store."""
+"""stores.md is accurate: its program prints what it says, and it has every store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from servers.redis_server import RedisServer
 from suite import ROOT
 from unanimity import IStorageStore, stores
 
-TEXT = (ROOT / "docs" / "reference" / "participants.md").read_text()
+TEXT = (ROOT / "docs/reference/stores.md").read_text()
 SHOP = """
 CREATE TABLE orders (id INT AUTO_INCREMENT PRIMARY KEY, item VARCHAR(50), pieces INT);
 CREATE TABLE stock (item VARCHAR(50) PRIMARY KEY, pieces INT);

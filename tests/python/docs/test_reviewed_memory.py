@@ -1,6 +1,6 @@
 """examples/reviewed_memory.py and its notebook, with the real model and a real browser.
 
-`UPDATE_DOCS=1` rewrites docs/how-to/draft.png and the notebook's outputs.
+`UPDATE_DOCS=1` rewrites docs/extensions/memory/draft.png and the notebook's outputs.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ def test_an_approved_merge_survives_the_kill_and_is_reverted() -> None:
             top = page.locator("main").bounding_box()["y"]
             bottom = page.locator("[data-id=facts]").bounding_box()["y"]
             clip = {"x": 0, "y": top, "width": 860, "height": bottom - top - 1}
-            page.screenshot(path=ROOT / "docs/how-to/draft.png", clip=clip, full_page=True)
+            page.screenshot(
+                path=ROOT / "docs/extensions/memory/draft.png", clip=clip, full_page=True
+            )
         press(page, "Approve")
         assert (example.stdout.read(), example.wait()) == (ENDING, 0)
 

@@ -27,7 +27,7 @@ print(response.text)
 
 
 def write_files(page: str, folder: Path) -> str:
-    text = (ROOT / "docs" / "learn" / page).read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "extensions" / page).read_text(encoding="utf-8")
     for name, program in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.S):
         (folder / name).write_text(program, encoding="utf-8")
     return text
@@ -42,7 +42,7 @@ def check_response(text: str, folder: Path) -> None:
 
 
 def test_a_worker_executes_the_order_of_the_web_application(tmp_path: Path) -> None:
-    text = write_files("workflow-service.md", tmp_path)
+    text = write_files("workflows/serve-workflows.md", tmp_path)
     (command,) = re.findall(r"`(unanimity worker .+?)`", text)
     with subprocess.Popen([sys.executable, "-m", *command.split()], cwd=tmp_path) as worker:
         try:
@@ -52,4 +52,4 @@ def test_a_worker_executes_the_order_of_the_web_application(tmp_path: Path) -> N
 
 
 def test_the_memory_service_recalls_what_was_put(tmp_path: Path) -> None:
-    check_response(write_files("memory-service.md", tmp_path), tmp_path)
+    check_response(write_files("memory/serve-a-memory.md", tmp_path), tmp_path)

@@ -20,8 +20,13 @@ from servers.server_places import free_port
 from suite import ROOT
 from unanimity.testing._check import _DUTIES
 
-DOCS = ROOT / "docs" / "how-to"
-PAGES = ("celery.md", "memory-graph.md", "testing.md", "your-own-store.md")
+DOCS = ROOT / "docs"
+PAGES = (
+    "extensions/integrations/celery.md",
+    "extensions/memory/graph-of-facts.md",
+    "how-to/testing.md",
+    "how-to/your-own-store.md",
+)
 BLOCK = re.compile(r"```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.S)
 FILE = re.compile(r"# (\w+\.py)\n")
 
@@ -50,7 +55,7 @@ def run(folder: Path, *arguments: str, **environment: str) -> subprocess.Complet
 @pytest.fixture
 def orders(tmp_path: Path) -> Iterator[dict[str, str]]:
     """The application of the page, served by uvicorn as the page says."""
-    write_files("your-own-store.md", tmp_path)
+    write_files("how-to/your-own-store.md", tmp_path)
     port = free_port()
     environment = {"ORDERS_TOKEN": "secret", "ORDERS_URL": f"http://127.0.0.1:{port}"}
     server = subprocess.Popen(
@@ -99,7 +104,7 @@ def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
 
 
 def test_the_table_of_duties_is_the_kit() -> None:
-    page = DOCS / "testing.md"
+    page = DOCS / "how-to/testing.md"
     rows = "".join(f"| `{duty.name}` | {duty.promise} |\n" for duty in _DUTIES)
     table = f"<!-- duties -->\n| duty | promise |\n| --- | --- |\n{rows}<!-- /duties -->"
     text = page.read_text()
@@ -118,5 +123,5 @@ def test_every_link_leads_somewhere() -> None:
         }
         for link in re.findall(r"\]\(([^)]+)\)", text):
             place, _, anchor = link.partition("#")
-            assert not place or (DOCS / place).exists(), link
+            assert not place or ((DOCS / page).parent / place).exists(), link
             assert place or anchor in headings, link

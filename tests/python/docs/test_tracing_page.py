@@ -8,7 +8,7 @@ from pathlib import Path
 from operating.page_programs import run_program
 from suite import ROOT
 
-TEXT = (ROOT / "docs" / "how-to" / "tracing.md").read_text()
+TEXT = (ROOT / "docs/extensions/integrations/tracing.md").read_text()
 FILES = [
     ROOT / "python" / "unanimity" / name for name in ("_observe/tracing.py", "_observe/spans.py")
 ]
@@ -28,6 +28,6 @@ def test_every_attribute_is_in_the_reference() -> None:
     attributes = set(re.findall(r'"((?:unanimity|error|db)\.[a-z_.]+)"', SOURCE))
     attributes -= {"unanimity.stores", "unanimity.tracing"}
     assert "error.type" in attributes
-    reference = (ROOT / "docs" / "reference" / "integrations.md").read_text()
+    reference = (ROOT / "docs/extensions/integrations/integration-reference.md").read_text()
     told = set(re.findall(r"`((?:unanimity|error|db)\.[a-z_.]+)`", reference))
     assert attributes == told - {"unanimity.engine", "unanimity.tracing"}

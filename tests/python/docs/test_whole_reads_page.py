@@ -1,4 +1,4 @@
-"""docs/how-to/whole-reads.md is accurate."""
+"""docs/how-to/consistent-reads.md is accurate."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from operating.page_programs import programs_of, run_program
 from suite import ROOT
 
-PAGE = ROOT / "docs" / "how-to" / "whole-reads.md"
+PAGE = ROOT / "docs/how-to/consistent-reads.md"
 
 
 def test_its_programs_print_what_is_shown(tmp_path: Path) -> None:

@@ -14,18 +14,19 @@ from suite import ROOT
 from unanimity import durable
 
 NAMES = [
-    "workflows",
-    "queues",
-    "schedules",
-    "debounce",
-    "child-workflows",
-    "streams",
-    "continue-as-new",
-    "drafts",
-    "incidents",
+    "workflows/first-workflow",
+    "workflows/queues",
+    "workflows/schedules",
+    "workflows/debounce",
+    "workflows/child-workflows",
+    "workflows/streams",
+    "workflows/runs-that-never-end",
+    "workflows/pause-and-rerun",
+    "memory/review-and-revert",
 ]
-PAGES = {name: (ROOT / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
-REFERENCE = (ROOT / "docs/reference/workflows.md").read_text(encoding="utf-8")
+EXTENSIONS = ROOT / "docs" / "extensions"
+PAGES = {name: (EXTENSIONS / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
+REFERENCE = (EXTENSIONS / "workflows/workflow-reference.md").read_text(encoding="utf-8")
 TEXT = "".join(PAGES.values()) + REFERENCE
 
 
@@ -36,11 +37,9 @@ def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) ->
     done = run_program(program, tmp_path)
     assert (done.returncode, done.stdout) == (0, shown)
     # The runs that fail are logged.
-    failures = {
-        "workflows": "the run order-8 of order() has failed: ValueError: 10 is not enough",
-    }
-    assert done.stderr.partition("\n")[0].endswith(failures.get(name, ""))
-    assert name in failures or not done.stderr
+    is_first = name == "workflows/first-workflow"
+    failure = "the run order-8 of order() has failed: ValueError: 10 is not enough"
+    assert done.stderr.partition("\n")[0].endswith(failure) if is_first else not done.stderr
 
 
 def test_every_function_and_every_option_of_a_step_is_on_it() -> None:

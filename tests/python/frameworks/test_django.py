@@ -436,7 +436,7 @@ def test_the_files_of_the_page_pass_their_tests_in_djangos_own_runner(
     (tmp_path / "shop").mkdir()
     for name, text in PROJECT.items():
         (tmp_path / name).write_text(text.replace("%s", str(unprepared.port)))
-    page = (ROOT / "docs" / "how-to" / "django.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/extensions/integrations/django.md").read_text(encoding="utf-8")
     for name, text in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.S):
         with (tmp_path / name).open("a") as file:
             file.write(text)

@@ -61,7 +61,7 @@ def test_a_person_is_asked_once_and_can_answer_while_the_agent_is_down(tmp_path:
 
 
 def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
-    page = ROOT / "docs/how-to/pydantic-ai.md"
+    page = ROOT / "docs/extensions/integrations/pydantic-ai.md"
     text = page.read_text(encoding="utf-8")
     program = "\n".join(re.findall(r"```python\n(.*?)```", text, re.S))
     shown = "".join(map("".join, re.findall(r"print\(.*\)  # (.*\n)|```text\n([^`]*)```", text)))

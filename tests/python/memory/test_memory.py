@@ -39,7 +39,7 @@ from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
 
 numpy = pytest.importorskip("numpy")
-EXAMPLE, PAGE = ROOT / "examples/agent_memory.py", ROOT / "docs/learn/agent-memory.md"
+EXAMPLE, PAGE = ROOT / "examples/agent_memory.py", ROOT / "docs/extensions/memory/agent-memory.md"
 
 
 @pytest.mark.parametrize("parts", [sqlite_parts, all_parts, postgres_parts])

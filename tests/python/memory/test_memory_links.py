@@ -136,6 +136,8 @@ async def test_invalid_links_are_rejected_and_store_nothing():
 
 
 def test_the_guide_prints_what_it_shows(tmp_path):
-    program, output = programs_of((ROOT / "docs/how-to/memory-graph.md").read_text())[0]
+    program, output = programs_of((ROOT / "docs/extensions/memory/graph-of-facts.md").read_text())[
+        0
+    ]
     done = run_program(program, tmp_path)
     assert (done.stderr, done.stdout) == ("", output)

@@ -1,4 +1,4 @@
-"""docs/reference/memory-search.md, on combinations of all stores and through every adapter."""
+"""search-reference.md, on combinations of all stores and through every adapter."""
 
 from __future__ import annotations
 

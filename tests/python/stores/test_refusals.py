@@ -1,7 +1,7 @@
 """The refusal matrix: every store and driver, with every way in which a server can reject a change.
 
 The servers are real, and `refusal_cells` defines the cells. The results are compared with
-docs/internals/refusal-matrix.md; UPDATE_DOCS=1 rewrites that page.
+tests/python/stores/refusal-matrix.md; UPDATE_DOCS=1 rewrites that page.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ KINDS: tuple[type[Place], ...] = (
 SUBJECTS = [subject for kind in KINDS for subject in kind.subjects]
 OPTIONAL = {*MariaDbPlace.subjects, *RedisPlace.subjects}
 TRIED = sized(gate=("missing column",), long=tuple(WAYS))
-PAGE = ROOT / "docs" / "internals" / "refusal-matrix.md"
+PAGE = ROOT / "tests/python/stores/refusal-matrix.md"
 
 
 def able(way: str, subject: str) -> bool:

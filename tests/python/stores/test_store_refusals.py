@@ -1,7 +1,7 @@
 """A vote is binding: anything that a server would reject is rejected before any change is made, and
 everything else commits, however large it is.
 
-The rows are those of the table in participants.md. The tests use the real library or server where
+The rows are those of the table in stores.md. The tests use the real library or server where
 possible: Chroma in-process and as a server, Qdrant's engine (`qdrant-edge`), and PostgreSQL with
 pgvector. The limits of hosted services come from the vendor pages cited next to them. `make
 test-clients` installs all clients.
@@ -33,7 +33,7 @@ from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted
 from unanimity.stores import ChromaStore, PostgresStore, QdrantStore, S3Store, SqliteStore
 
-PAGE = ROOT / "docs" / "reference" / "participants.md"
+PAGE = ROOT / "docs/reference/stores.md"
 LONG = {"timeouts": {"prepare_phase_timeout_seconds": 100, "commit_phase_timeout_seconds": 100}}
 MEGABYTE = 1 << 20
 # Qdrant's request limit and the tested sizes are divided by this factor.

@@ -42,7 +42,7 @@ from waiting import until
 
 TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTS, EVENTUAL = CoordinationType
 ID = uuid.UUID("a3bb189e-8bf9-3888-9912-ace4e6543002")
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "operations.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/operation-fields.md"
 
 
 class Number(enum.IntEnum):

@@ -117,7 +117,7 @@ class Transaction:
         """Return an object whose methods, such as `put`, add operations for one store.
 
         `store` is one of the service's store objects, or its name. Nothing changes until the block
-        exits. Each store's methods are listed in `docs/reference/participants.md`.
+        exits. Each store's methods are listed in `docs/reference/stores.md`.
         """
         return offered_by(self._service.stores, store, self._add)
 

@@ -1,8 +1,8 @@
 """Searches a memory's facts: semantic, keyword or hybrid search, or a plain listing.
 
 `Memory.recall` and the framework adapters all search through this module, which implements
-docs/reference/memory-search.md. Invariants: the rows decide what matches; a fact is returned only
-if it has a row and has not expired.
+docs/extensions/memory/search-reference.md. Invariants: the rows decide what matches; a fact is
+returned only if it has a row and has not expired.
 
 It also finds the facts that name the same entities as other facts. Invariant: the graph only
 suggests candidates; the rows decide which of them match.

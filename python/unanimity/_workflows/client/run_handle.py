@@ -257,8 +257,8 @@ class WorkflowRun(Generic[_Result]):
             id: The id of the new run. By default, it is derived from this run's.
             from_step: The name of a step to execute again even though it has completed. The steps
                 that followed it are executed again too, except for transactions, pivots and steps
-                with a compensation that are still in effect. `docs/reference/reruns.md` has the
-                exact rules.
+                with a compensation that are still in effect.
+                `docs/extensions/workflows/rerun-reference.md` has the exact rules.
             keep: The names of steps whose recorded results are reused even if the code now passes
                 other arguments. You can also name a message topic, to have the rerun receive this
                 run's messages on that topic again.

@@ -1,6 +1,6 @@
 """A plain in-memory model of `Memory`, written from its guides.
 
-They are memory.md, memory-graph.md and drafts.md. The model imports nothing from the package,
+They are in docs/extensions/memory. The model imports nothing from the package,
 and keeps a copy of all facts with each change.
 """
 

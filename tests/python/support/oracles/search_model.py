@@ -1,4 +1,4 @@
-"""A plain in-memory model of docs/reference/memory-search.md, and facts to search.
+"""A plain in-memory model of docs/extensions/memory/search-reference.md, and facts to search.
 
 It imports nothing from the package. The terms of each word are written out instead of computed.
 """

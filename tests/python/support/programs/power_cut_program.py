@@ -13,7 +13,7 @@ from unanimity import CoordinationService, FileStore, RaftConsensusService, Sqli
 from waiting import until
 
 INSERT = "INSERT INTO done VALUES (?, zeroblob(9000))"
-MANUAL = Path(__file__).parents[4] / "docs/reference/workflows.md"
+MANUAL = Path(__file__).parents[4] / "docs/extensions/workflows/workflow-reference.md"
 
 
 def embeddings():

@@ -238,7 +238,7 @@ async fn check_majorities(inner: &Inner, next: &BTreeSet<Number>) -> Result<(), 
         return Err(impossible(format!(
             "nothing was changed: the change needs {needed}, but these nodes are not \
              responding: {missing}. Start those nodes. If they are permanently lost, see \
-             \"When a majority is lost\" in docs/operate/operations.md"
+             \"When a majority is lost\" in docs/operate/cluster.md"
         )));
     }
     if let Some((needed, missing)) = lacking(next) {

@@ -224,7 +224,7 @@ impl Inner {
             let reason = format!(
                 "{by} belongs to an older cluster that lost a majority of its nodes and was \
                  replaced by this one. Keep only one of the two clusters: see \"When a \
-                 majority is lost\" in docs/operate/operations.md"
+                 majority is lost\" in docs/operate/cluster.md"
             );
             tracing::error!(
                 node = %id,
