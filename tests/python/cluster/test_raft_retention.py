@@ -221,7 +221,7 @@ async def _replace_services_until_removed(config) -> None:
 @pytest.mark.parametrize("days", [30, 365, None])
 async def test_short_scripts_do_not_shorten_the_retention_of_an_application(days, tmp_path) -> None:
     config, retention = {"journal": str(tmp_path / "j.db")}, {"retention_interval_seconds": 20}
-    notes = "key LIKE 'retention %'"
+    notes = "key LIKE 'retention %' AND key NOT LIKE 'retention claim %'"
 
     def sql(statement):
         with closing(sqlite3.connect(config["journal"], timeout=60)) as db, db:
