@@ -21,6 +21,7 @@ use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::admission::key_queues::KeyOrder;
 use super::admission::permits::Permits;
+use super::admission::repeats::Lookups;
 use super::core::{Core, Message, can_block};
 use super::departure::Exit;
 use super::error::{EngineError, EngineReply};
@@ -49,6 +50,7 @@ use super::workflows::step_outages::StepOutages;
 pub(crate) struct EngineState {
     pub(crate) table: Table,
     pub(crate) permits: Permits,
+    pub(crate) lookups: Lookups,
     pub(crate) first_starts: FirstStarts,
     /// The buffer from the last batch of messages, reused for the next.
     pub(crate) batch_buffer: Vec<Message>,
@@ -237,6 +239,13 @@ impl EngineState {
             };
             match link {
                 Link::Effect(Effect::Record { record, durability }) => {
+                    if entry.may_repeat_removed(core, &record) {
+                        let message = "not started: the journal could not be asked about this id \
+                             for longer than its retention, so an earlier request with the id may \
+                             have been executed and removed";
+                        let code = "request.journal_unavailable";
+                        return self.begin_refused(core, key, code, message.to_owned());
+                    }
                     if self.delayed_begins.delays(entry, &record) {
                         return self.delay_begin(core, key, record, durability);
                     }
@@ -512,6 +521,7 @@ impl EngineState {
         self.bypass_parked(core);
         self.end_waits_for_failing(core);
         self.maintain_lines(core);
+        self.look_up_waiting(core);
         self.find_copies(core);
         self.offer_held(core);
         self.watch_dependencies(core);

@@ -103,6 +103,8 @@ pub(crate) struct Entry {
     pub(crate) is_begun: bool,
     /// Whether this process started the coordination and has not yet sent commit to any store.
     pub(crate) is_commit_unsent: bool,
+    /// When the journal was last asked whether this waiting request is a repeat.
+    pub(crate) looked_up_at: Timestamp,
     /// When the state machine was last stepped.
     pub(crate) stepped_at: Timestamp,
     timer: Option<Timestamp>,
@@ -139,6 +141,7 @@ impl Entry {
             is_commit_unsent: false,
             has_local_hops: false,
             has_stuck_hop: false,
+            looked_up_at: Timestamp::PAST,
             stepped_at: Timestamp::PAST,
             timer: None,
         }

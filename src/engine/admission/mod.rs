@@ -8,3 +8,4 @@ pub(super) mod key_queues;
 pub(super) mod key_reads;
 pub(super) mod permits;
 pub(super) mod plan;
+pub(super) mod repeats;

@@ -27,7 +27,7 @@ use crate::engine::table::{Entry, unconfirmed_outcome, unknown_outcome};
 /// Suspended runs are polled only once per this many maintenance ticks.
 const SLEEPERS_EVERY: u32 = 20;
 /// The number of coordinations read per query.
-const BATCH_SIZE: usize = 250;
+pub(crate) const BATCH_SIZE: usize = 250;
 /// While coordinations end concurrently, a poll waits this long for each that is followed,
 /// up to a limit. Their callers then share the queries, and the commits of their next work.
 const POLL_DELAY_EACH: Duration = Duration::from_micros(300);
