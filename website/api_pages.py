@@ -1,7 +1,8 @@
-"""Writes the pages of the API reference from the docstrings: `make docs`.
+"""Writes the API reference in `docs/reference/api` from the docstrings: `make docs`.
 
 These pages can be read in the repository, without building the site. The sources are parsed
 instead of imported, so the result depends neither on the engine nor on installed frameworks.
+A text that several classes share is printed once, and linked to from the others.
 """
 
 from __future__ import annotations
@@ -15,23 +16,36 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from reference import EXTENSION_METHODS, INDEX, PAGES, PARTS, SERVICE, Page
+from reference import (
+    BEGINNING,
+    EXTENSION_METHODS,
+    PAGES,
+    PARTS,
+    SERVICE,
+    STORE_INTERFACE,
+    STORE_INTERNALS,
+    Page,
+)
 
 ROOT = Path(__file__).parents[1]
-DOCS = ROOT / "docs"
+FOLDER = ROOT / "docs" / "reference" / "api"
 
 _NOTICE = "<!-- `make docs` writes this page from the docstrings. -->"
 _SECTION = re.compile(
     r"^(Args|Attributes|Raises|Returns|Yields|Examples):\n((?:(?: .*)?\n)+)", re.M
 )
 _HIDDEN = re.compile(r"_|(from_engine|for_service)$")
-# These members of `IStorageStore` matter only to authors of stores.
-_OF_STORES = re.compile(r"is_volatile|prepared_list_is_exclusive|compensa(ble|tion)_")
+_OF_STORES = re.compile(f"{STORE_INTERFACE}|{STORE_INTERNALS}")
+# These classes implement `IStorageStore` without adding to what it says.
+_WRAPPERS = ("StagedStore", "HttpStore", "Participant", "TaskStore")
+# A paragraph or an argument with more words than this is printed only once.
+REPEATED_WORDS_MAX = 25
+# A field with no more words than this is as quick to read as a link to it.
+_SHORT_FIELD_WORDS = 12
+_PARAGRAPH = re.compile(r"(?P<code>```(?s:.*?)```)|(?P<argument>- `\S+`: ).*|.+(?:\n.+)*")
 _LINE_LENGTH = 100
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
-# For the name and the docstring of a method, the link to its description, and its signature there.
-_Described = dict[tuple[str, str], tuple[str, str]]
 
 
 @dataclass(frozen=True)
@@ -43,85 +57,156 @@ class Definition:
     doc: str
 
 
-def pages() -> dict[Path, str]:
-    """The text of each page."""
+def pages() -> dict[str, str]:
+    """The text of each page, by file name."""
     texts = {}
-    described: _Described = {}
-    index = [f"# {INDEX.title}", "", _NOTICE, "", INDEX.about]
+    writer = _Writer()
+    index = ["# API reference", "", _NOTICE, "", BEGINNING]
     for title, part in PARTS.items():
-        index += [f"## {title}", "", "| subject | names |", "| --- | --- |"]
+        index += [f"| {title} | names |", "| --- | --- |"]
         for page in part:
-            parts = [f"# {page.title}", _NOTICE, page.about, *_parts_of(page, described)]
-            texts[DOCS / page.path] = "\n\n".join(filter(None, parts)) + "\n"
+            parts = [f"# {page.title}", _NOTICE, page.about, *writer.parts_of(page)]
+            texts[f"{page.name}.md"] = "\n\n".join(filter(None, parts)) + "\n"
             names = dict.fromkeys(name.rpartition(".")[2] for name in page.names)
-            path = INDEX.link_to(page.path)
-            links = ", ".join(f"[`{name}`]({path}#{name.lower()})" for name in names)
-            index.append(f"| [{page.title}]({path}) | {links} |")
+            links = ", ".join(f"[`{name}`]({page.name}.md#{name.lower()})" for name in names)
+            index.append(f"| [{page.title}]({page.name}.md) | {links} |")
         index.append("")
-    return {**texts, DOCS / INDEX.path: "\n".join(index)}
+    return {**texts, "README.md": "\n".join(index)}
 
 
-def written() -> list[Path]:
-    """The pages that an earlier run has written."""
-    return [path for path in DOCS.rglob("*.md") if _NOTICE in path.read_text("utf-8")]
+def _definition_of(name: str) -> Definition:
+    module, _, short = name.rpartition(".")
+    if found := find(module, short):
+        return found
+    raise LookupError(f"cannot find the definition of {name}")
 
 
-def _parts_of(page: Page, described: _Described) -> Iterator[str]:
-    for name in page.names:
+def _link(page: Page, heading: str) -> str:
+    return f"{page.name}.md#{heading.replace('.', '').lower()}"
+
+
+def _is_shown(name: str, member: str) -> bool:
+    if ".stores." in name and _OF_STORES.match(member):
+        return False
+    is_interface = name.endswith(_WRAPPERS) and re.match(STORE_INTERFACE, member)
+    return not is_interface and not _HIDDEN.match(member)
+
+
+class _Writer:
+    """Writes the pages in their order, and remembers where each text was first printed."""
+
+    def __init__(self) -> None:
+        # For each definition, the page and the name of its section.
+        self._homes: dict[ast.stmt, tuple[Page, str]] = {}
+        for page in PAGES:
+            for name in page.names:
+                self._homes.setdefault(_definition_of(name).node, (page, name))
+        # For the name and the docstring of a member, its link, and its declaration there.
+        self._members: dict[tuple[str, str], tuple[str, str]] = {}
+        # For each long paragraph or argument, a link to the section that has it.
+        self._paragraphs: dict[str, str] = {}
+
+    def parts_of(self, page: Page) -> Iterator[str]:
+        """The paragraphs of a page, some of which are empty."""
+        if page.only_listed:
+            names = ", ".join(f"`{name.rpartition('.')[2]}`" for name in page.only_listed)
+            yield f"Besides the classes below, the module has {names}."
+        service = members_of(_definition_of(SERVICE))
+        methods = {name: service[name] for name in page.service_methods}
+        yield from self._methods(page, SERVICE.rpartition(".")[2], methods)
+        for name in page.names:
+            yield from self._section(page, name)
+
+    def _section(self, page: Page, name: str) -> Iterator[str]:
         module, _, short = name.rpartition(".")
-        found = find(module, short)
-        if found is None:
-            raise LookupError(f"cannot find the definition of {name}")
+        found = _definition_of(name)
         yield f"## {short}"
+        home, first = self._homes[found.node]
+        if (home, first) != (page, name):
+            yield f"```python\nfrom {module} import {short}\n```"
+            yield f"This is [`{first}`]({_link(home, short)})."
+            return
         members = members_of(found) if page.has_methods else {}
+        base = self._base_of(found) if page.has_methods else None
+        # An exception lists only what it adds to its base. The page of errors has its codes.
+        if base and "default_code" in members:
+            known = members_of(base)
+            members = {
+                key: it
+                for key, it in members.items()
+                if it != known.get(key) and not key.startswith("default_")
+            }
         declared = members.get("__init__", found).node
-        is_shown = isinstance(declared, _Function)
-        signature = f"\n\n{_signature(short, declared)}" if is_shown else ""
+        signature = f"\n\n{_signature(short, declared)}" if isinstance(declared, _Function) else ""
         yield f"```python\nfrom {module} import {short}{signature}\n```"
-        yield _markdown(found.doc)
-        public = {
-            key: member
-            for key, member in members.items()
-            if not _HIDDEN.match(key) and not (".stores." in name and _OF_STORES.match(key))
-        }
+        if base:
+            home, first = self._homes[base.node]
+            heading = first.rpartition(".")[2]
+            yield f"Base class: [`{heading}`]({_link(home, heading)})."
+        yield self._once(page, short, _markdown(found.doc))
+        public = {key: it for key, it in members.items() if _is_shown(name, key)}
         methods = {key: it for key, it in public.items() if _is_method(it.node)}
-        fields = [_field(key, it) for key, it in public.items() if key not in methods]
-        yield "\n".join(["Members:", "", *fields]) if fields else ""
-        if name == SERVICE:
-            yield from _links_to_extensions(page)
-            methods = {key: it for key, it in methods.items() if key not in EXTENSION_METHODS}
-        yield from _methods(page, short, methods, described)
-    if page.service_methods:
-        module, _, short = SERVICE.rpartition(".")
-        members = members_of(find(module, short))
-        yield "## Methods of the service"
-        yield from _methods(
-            page, short, {it: members[it] for it in page.service_methods}, described
+        yield from self._fields(
+            page, short, {k: it for k, it in public.items() if k not in methods}
         )
+        if name == SERVICE:
+            for other in (it for it in PAGES if it.service_methods):
+                names = ", ".join(f"`{name}`" for name in other.service_methods)
+                yield f"In the [{other.title}]({other.name}.md): {names}."
+            methods = {key: it for key, it in methods.items() if key not in EXTENSION_METHODS}
+        yield from self._methods(page, short, methods)
 
+    def _base_of(self, found: Definition) -> Definition | None:
+        """The nearest base class that has a section."""
+        for base in getattr(found.node, "bases", ()):
+            parent = find(found.module, ast.unparse(base).partition("[")[0])
+            if parent and (parent.node in self._homes or (parent := self._base_of(parent))):
+                return parent
+        return None
 
-def _links_to_extensions(page: Page) -> Iterator[str]:
-    for other in (it for it in PAGES if it.service_methods):
-        names = ", ".join(f"`{name}`" for name in other.service_methods)
-        yield f"In the [{other.title}]({page.link_to(other.path)}#methods-of-the-service): {names}."
+    def _fields(self, page: Page, owner: str, fields: dict[str, Definition]) -> Iterator[str]:
+        """List the fields of a class, and link to those that another class has described."""
+        lines, links, link = [], [], _link(page, owner)
+        for name, field in fields.items():
+            first, _ = self._members.setdefault((name, field.doc), (link, ""))
+            if first != link and len(field.doc.split()) > _SHORT_FIELD_WORDS:
+                links.append(f"[`{name}`]({first})")
+            else:
+                lines.append(_field(name, field))
+        yield "\n".join(["Members:", "", *lines]) if lines else ""
+        yield f"Shared members: {', '.join(links)}." if links else ""
 
+    def _methods(self, page: Page, owner: str, methods: dict[str, Definition]) -> Iterator[str]:
+        """Describe the methods of a class, and link to those that another class has described."""
+        links, sections = [], []
+        for name, method in methods.items():
+            heading, signature = f"{owner}.{name}", _signature(name, method.node)
+            link = _link(page, heading)
+            first, same = self._members.setdefault((name, method.doc), (link, signature))
+            if first != link and same == signature:
+                links.append(f"[`{name}`]({first})")
+                continue
+            is_new = first == link
+            text = _markdown(method.doc) if is_new else f"See [its description]({first})."
+            text = self._once(page, heading, text)
+            sections += [f"### {heading}", f"```python\n{signature}\n```", text]
+        yield f"Shared methods: {', '.join(links)}." if links else ""
+        yield from sections
 
-def _methods(
-    page: Page, owner: str, methods: dict[str, Definition], described: _Described
-) -> Iterator[str]:
-    """Describe the methods of a class, and link to those that another class has described."""
-    links, sections = [], []
-    for name, method in methods.items():
-        signature, link = _signature(name, method.node), f"{page.path}#{(owner + name).lower()}"
-        first, same = described.setdefault((name, method.doc), (link, signature))
-        if first != link and same == signature:
-            links.append(f"[`{name}`]({page.link_to(first)})")
-            continue
-        elsewhere = f"See [its description]({page.link_to(first)})."
-        text = _markdown(method.doc) if first == link else elsewhere
-        sections += [f"### {owner}.{name}", f"```python\n{signature}\n```", text]
-    yield f"Shared methods: {', '.join(links)}." if links else ""
-    yield from sections
+    def _once(self, page: Page, heading: str, text: str) -> str:
+        """Replace the long paragraphs and arguments that were printed before by links."""
+        here = f"[`{heading}`]({_link(page, heading)})"
+
+        def replace(found: re.Match[str]) -> str:
+            words = found[0].split()
+            first = self._paragraphs.setdefault(" ".join(words), here)
+            if first == here or len(words) <= REPEATED_WORDS_MAX or found["code"]:
+                return found[0]
+            return (
+                f"{found['argument']}As in {first}." if found["argument"] else f"See also {first}."
+            )
+
+        return _PARAGRAPH.sub(replace, text)
 
 
 def find(module: str, name: str) -> Definition | None:
@@ -260,8 +345,8 @@ def _markdown(doc: str) -> str:
 
 
 if __name__ == "__main__":
-    current = pages()
-    for old in written():
+    FOLDER.mkdir(exist_ok=True)
+    for old in FOLDER.glob("*.md"):
         old.unlink()
-    for file, text in current.items():
-        file.write_text(text, "utf-8")
+    for file_name, text in pages().items():
+        (FOLDER / file_name).write_text(text, "utf-8")

@@ -16,7 +16,15 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from reference import EXTENSION_METHODS, INDEX, PAGES, PARTS, SERVICE
+from reference import (
+    BEGINNING,
+    EXTENSION_METHODS,
+    PAGES,
+    PARTS,
+    SERVICE,
+    STORE_INTERFACE,
+    STORE_INTERNALS,
+)
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -42,13 +50,9 @@ _NO_METHODS = """
     options:
       members: false
       inherited_members: false"""
-# These members of `IStorageStore` matter only to authors of stores.
-_OF_STORES = """
+_OF_STORES = f"""
     options:
-      filters:
-        - "!^_"
-        - "!^(for_service|is_volatile|prepared_list_is_exclusive)$"
-        - "!^compensa(ble|tion)_"
+      filters: ["!^_", "!^for_service$", "!^({STORE_INTERFACE}|{STORE_INTERNALS})"]
 """
 _OF_SERVICE = f"""
     options:
@@ -93,7 +97,8 @@ def menu() -> str:
         if folder == "learn":
             entries.append('{ "Examples" = "examples/README.md" }')
         if folder == "reference":
-            own = ", ".join(f'"{it.path}"' for it in (INDEX, *PAGES) if it.path.startswith(folder))
+            names = ["README", *(page.name for page in PAGES)]
+            own = ", ".join(f'"reference/api/{name}.md"' for name in names)
             entries.remove('"reference/api/README.md"')
             entries.insert(0, f'{{ "API reference" = [{own}] }}')
         if folder == "extensions":
@@ -157,19 +162,19 @@ def api() -> dict[str, str]:
     pages = {}
     for page in PAGES:
         parts = [f"# {page.title}", page.about]
-        for name in page.names:
+        parts += [f"::: {SERVICE}.{name}" for name in page.service_methods]
+        for name in page.names + page.only_listed:
             options = _OF_SERVICE if name == SERVICE else "" if page.has_methods else _NO_METHODS
             parts.append(f"::: {name}{_OF_STORES if '.stores.' in name else options}")
-        parts += [f"::: {SERVICE}.{name}" for name in page.service_methods]
-        pages[page.path] = "\n\n".join([*parts, ""])
-    index = [f"# {INDEX.title}", "", INDEX.about]
+        pages[f"reference/api/{page.name}.md"] = "\n\n".join([*parts, ""])
+    index = ["# API reference", "", BEGINNING]
     for title, part in PARTS.items():
-        index += [f"## {title}", "", "| subject | names |", "| --- | --- |"]
+        index += [f"| {title} | names |", "| --- | --- |"]
         for page in part:
             names = ", ".join(f"`{name.rpartition('.')[2]}`" for name in page.names)
-            index.append(f"| [{page.title}]({INDEX.link_to(page.path)}) | {names} |")
+            index.append(f"| [{page.title}]({page.name}.md) | {names} |")
         index.append("")
-    return {**pages, INDEX.path: "\n".join(index)}
+    return {**pages, "reference/api/README.md": "\n".join(index)}
 
 
 def decisions() -> dict[str, str]:

@@ -6,7 +6,6 @@ and that each class has an example that runs.
 
 from __future__ import annotations
 
-import posixpath
 from dataclasses import dataclass
 
 BEGINNING = """\
@@ -26,9 +25,9 @@ from unanimity.testing import memory_service
 
 @dataclass(frozen=True)
 class Page:
-    """One page: its path in `docs`, title, introduction, and names in order."""
+    """One page: its file name, title, introduction, and names in order."""
 
-    path: str
+    name: str
     title: str
     about: str
     names: tuple[str, ...]
@@ -36,10 +35,8 @@ class Page:
     """Whether the methods are listed, or are those of another class."""
     service_methods: tuple[str, ...] = ()
     """The methods of `CoordinationService` that are described here instead of with their class."""
-
-    def link_to(self, other: str) -> str:
-        """The path of another page, relative to this one."""
-        return posixpath.relpath(other, posixpath.dirname(self.path))
+    only_listed: tuple[str, ...] = ()
+    """The names that get no section, because they differ in nothing from others."""
 
 
 def _names(module: str, names: str) -> tuple[str, ...]:
@@ -47,10 +44,19 @@ def _names(module: str, names: str) -> tuple[str, ...]:
 
 
 SERVICE = "unanimity.CoordinationService"
-INDEX = Page("reference/api/README.md", "API reference", BEGINNING, ())
+# On a built-in store, these members matter only to the service, and to the authors of stores.
+# `IStorageStore` and `StagedStore` describe them.
+STORE_INTERFACE = (
+    "(prepare|commit|abort)_transaction$|(execute|compensate)_operation$|forget_transactions$"
+    "|is_volatile$|prepared_list_is_exclusive$"
+)
+STORE_INTERNALS = (
+    "compensa(ble|tion)_|operations_for$|(read|write|delete)$|read_keys$|(write|check)_many$"
+    "|check_value$|(load|save)_staging$|settle_held$"
+)
 _OF_THE_SERVICE = (
     Page(
-        "reference/api/service.md",
+        "service",
         "The service",
         "Runs transactions, and reports their status.",
         _names(
@@ -63,7 +69,7 @@ _OF_THE_SERVICE = (
         + _names("unanimity.sharding", "shard_of shards_of"),
     ),
     Page(
-        "reference/api/sagas.md",
+        "sagas",
         "Sagas",
         "Steps that run in sequence, and are compensated if one fails.",
         _names(
@@ -73,7 +79,7 @@ _OF_THE_SERVICE = (
         + _names("unanimity.barrier", "barrier Barrier First AlreadyCompensated"),
     ),
     Page(
-        "reference/api/stores.md",
+        "stores",
         "Stores",
         "The built-in stores, and the requests and responses of a custom store.",
         _names(
@@ -90,7 +96,7 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/history.md",
+        "history",
         "History and views",
         "Records from the journal, and views of them.",
         _names(
@@ -101,7 +107,7 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/locks.md",
+        "locks",
         "Locks",
         "Prevent two programs from doing the same work at the same time.",
         _names(
@@ -112,7 +118,7 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/events.md",
+        "events",
         "Events",
         "Carry events between tasks, processes and machines, and store histories of them.",
         _names(
@@ -125,7 +131,7 @@ _OF_THE_SERVICE = (
         + _names("unanimity.aggregates", "Aggregates event new_events upcast"),
     ),
     Page(
-        "reference/api/configuration.md",
+        "configuration",
         "Configuration, clusters, metrics and alerts",
         "These classes configure a service, run a Raft node, and send metrics and alerts.",
         _names(
@@ -136,24 +142,26 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/without-asyncio.md",
+        "without-asyncio",
         "Without asyncio",
         "`unanimity.sync` has the same classes with the same methods, which block: leave out "
         "`await`, and write `with` for `async with`. See also [programs without "
         "asyncio](../../how-to/without-asyncio.md).",
         _names(
             "unanimity.sync",
-            "CoordinationService Transaction Saga Memory MemoryStore FileStore SqliteStore "
-            "PostgresStore MySqlStore RedisStore QdrantStore ChromaStore S3Store FalkorStore "
-            "LanceStore LadybugStore Inspector "
-            "LocalLockManager PostgresLockManager ZooKeeperLockManager RaftLockManager Lock "
-            "InProcessEventBus JournalEventBus PostgresEventBus NatsEventBus RabbitMqEventBus "
-            "Subscription RaftConsensusService",
+            "CoordinationService Transaction Saga Lock InProcessEventBus Subscription",
         ),
         has_methods=False,
+        only_listed=_names(
+            "unanimity.sync",
+            "Memory MemoryStore FileStore SqliteStore PostgresStore MySqlStore RedisStore "
+            "QdrantStore ChromaStore S3Store FalkorStore LanceStore LadybugStore Inspector "
+            "LocalLockManager PostgresLockManager ZooKeeperLockManager RaftLockManager "
+            "JournalEventBus PostgresEventBus NatsEventBus RabbitMqEventBus RaftConsensusService",
+        ),
     ),
     Page(
-        "reference/api/fastapi.md",
+        "fastapi",
         "FastAPI and Starlette",
         "Each of these modules needs its framework, which you install yourself.",
         _names("unanimity.contrib.starlette", "service_lifespan service_of")
@@ -162,7 +170,7 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/exceptions.md",
+        "exceptions",
         "Exceptions",
         "Each exception is a `UnanimityError`, whose `code` is an [error code](../errors.md).",
         _names(
@@ -175,7 +183,7 @@ _OF_THE_SERVICE = (
         ),
     ),
     Page(
-        "reference/api/testing.md",
+        "testing",
         "Testing",
         "Test your own store, and your program under crashes and lost responses.",
         _names(
@@ -188,7 +196,7 @@ _OF_THE_SERVICE = (
 )
 _OF_EXTENSIONS = (
     Page(
-        "extensions/workflows/api.md",
+        "workflows",
         "Workflow API",
         "Ordinary functions that either complete or are compensated, even across crashes.",
         _names(
@@ -208,7 +216,7 @@ _OF_EXTENSIONS = (
         ),
     ),
     Page(
-        "extensions/memory/api.md",
+        "memory",
         "Memory API",
         "An agent's memory, changes that wait for a review, and the erasure of personal data.",
         _names("unanimity.memory", "Memory Fact FactVersion DocumentChanges MemoryChange Relation")
@@ -219,7 +227,7 @@ _OF_EXTENSIONS = (
         service_methods=("draft", "drafts", "get_draft", "erase"),
     ),
     Page(
-        "extensions/integrations/api.md",
+        "integrations",
         "Integration API",
         "Each of these modules needs its framework, which you install yourself.",
         _names("unanimity.contrib.django", "atomic database_store get_service close_service")
@@ -234,6 +242,6 @@ _OF_EXTENSIONS = (
         + _names("unanimity.contrib.pydantic_ai", "UnanimityDurability send_answer"),
     ),
 )
-PARTS = {"The coordination service": _OF_THE_SERVICE, "Extensions": _OF_EXTENSIONS}
+PARTS = {"the coordination service": _OF_THE_SERVICE, "extensions": _OF_EXTENSIONS}
 PAGES = _OF_THE_SERVICE + _OF_EXTENSIONS
 EXTENSION_METHODS = [name for page in PAGES for name in page.service_methods]

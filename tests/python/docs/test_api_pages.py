@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import Counter
 
 import pytest
 
@@ -36,10 +37,17 @@ EXPLAINED = {
 
 
 def test_the_pages_are_those_of_the_docstrings() -> None:
-    kept = {path: path.read_text("utf-8") for path in api_pages.written()}
+    kept = {path.name: path.read_text("utf-8") for path in api_pages.FOLDER.glob("*.md")}
     current = api_pages.pages()
-    outdated = [path for path in sorted(kept | current) if kept.get(path) != current.get(path)]
+    outdated = [name for name in sorted(kept | current) if kept.get(name) != current.get(name)]
     assert outdated == [], "run `python website/api_pages.py`"
+
+
+def test_no_long_description_is_printed_twice() -> None:
+    text = re.sub(r"```.*?```", "", "\n".join(api_pages.pages().values()), flags=re.S)
+    paragraphs = Counter(tuple(it.split()) for it in re.split(r"\n\n|\n(?=- )", text))
+    repeated = [words for words, count in paragraphs.items() if count > 1]
+    assert [" ".join(it) for it in repeated if len(it) > api_pages.REPEATED_WORDS_MAX] == []
 
 
 @pytest.mark.parametrize(

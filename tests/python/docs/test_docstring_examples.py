@@ -29,7 +29,7 @@ from unanimity import sync
 sys.path.insert(0, str(ROOT / "website"))
 from reference import PAGES
 
-NAMES = [name for page in PAGES for name in page.names]
+NAMES = [name for page in PAGES for name in page.names + page.only_listed]
 # Type aliases, which have no docstrings.
 ALIASES = ("unanimity.contrib.fastapi.Service", "unanimity.contrib.fastapi.BlockingService")
 CLIENTS = {
