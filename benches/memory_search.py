@@ -2,7 +2,7 @@
 
 `python benches/memory_search.py sqlite pgvector qdrant chroma --facts 100000 --dimensions 384`
 
-Prints a row of the table in docs/internals/storage-and-costs.md for each store. The clients are in
+Prints a row of the table in the memory's search-reference.md for each store. The clients are in
 requirements/clients.txt; sqlite-vec is measured if it and apsw are installed.
 
 The two searches alternate with the same queries, and the time is that of the fastest tenth, which

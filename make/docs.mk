@@ -6,7 +6,7 @@
 scenarios:
 	UPDATE_SCENARIOS=1 $(NEXTEST) -p unanimity-core -E 'test(/^scenarios::/)'
 
-# make docs             rewrites what is printed from the code: protocols.md, configuration.md, metrics.md, the matrices
+# make docs             rewrites what is printed from the code: transitions.md, configuration.md, metrics.md, the matrices
 docs: python $(VENV)/dev-ready
 	$(BIN)/python website/api_pages.py
 	UPDATE_DOCS=1 $(NEXTEST) $(ENGINE) -E 'test(/^(protocols|metrics)_page::/)'

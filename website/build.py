@@ -195,7 +195,7 @@ def _as_the_generator_reads(text: str, page: Path) -> str:
         text,
     )
     # The site has no page for the other files of the repository.
-    text = re.sub(r"\[([^]]+)\]\((?:\.\./)+((?:benches|tests)/[^)]+)\)", r"\1 (`\2`)", text)
+    text = re.sub(r"\[([^]]+)\]\((?:\.\./)+((?:benches|crates|packaging|tests)/[^)]+)\)", r"\1 (`\2`)", text)
     text = re.sub(r"\]\(((?:[\w.]+/)*decisions/)\)", r"](\1README.md)", text)
     return "\n".join([*_indented(text.splitlines()), ""])
 

@@ -1,5 +1,5 @@
 # A tag such as v0.2.0 builds every wheel, installs and tests each, and publishes them. A manual
-# run does the same without publishing. docs/internals/releasing.md has the steps of a release.
+# run does the same without publishing. packaging/README.md has the steps of a release.
 name: release
 on:
   push:

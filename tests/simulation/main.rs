@@ -1,4 +1,4 @@
-//! The deterministic simulations (`docs/internals/simulation.md`).
+//! The deterministic simulations (`tests/simulation/README.md`).
 //!
 //! They are a program of their own, because `entropy` replaces a function of the C library.
 

@@ -36,9 +36,10 @@ def test_its_matrix_is_what_the_manager_grants() -> None:
     asyncio.run(scenario())
 
 
-def test_every_method_is_on_it() -> None:
+def test_every_method_is_on_it_or_on_the_page_that_it_links_to() -> None:
+    text = TEXT + (ROOT / "docs/reference/api/locks.md").read_text()
     public = {name for name in dir(LocalLockManager) if not name.startswith("_")}
     hidden = {"for_service", "start", "close"}
     # Each name must appear as a call or an assignment.
-    missing = [name for name in public - hidden if not re.search(rf"[` ]{name}(\(| =)", TEXT)]
+    missing = [name for name in public - hidden if not re.search(rf"[`\s]{name}(\(| =)", text)]
     assert missing == []

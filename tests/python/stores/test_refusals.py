@@ -264,7 +264,7 @@ def printed(results: dict[Cell, list[str]]) -> str:
         for way in WAYS:
             said = (_says(results, way, subject) for subject in subjects)
             parts.append(f"| {way} | {' | '.join(said)} |")
-    return "\n".join([*parts, "", *_FINDS.splitlines(), ""])
+    return "\n".join([*parts, ""])
 
 
 def _all_cells() -> list[Cell]:
@@ -299,14 +299,3 @@ store cannot be refused like that.
 
 | refusal | what happens | the caller receives |
 | --- | --- | --- |"""
-_FINDS = """\
-## What it is known to find
-
-- **Statements that are sent before BEGIN is answered**: where what stands in front of them is
-  refused, they commit alone. Found by *missing column* and *lock timeout* of both PostgreSQL
-  stores, with the second use of a connection, at every position; and by the torture test, where a
-  counter is ahead of the commits.
-- **A pool that is given back a connection with its transaction open**, because a request was
-  cancelled again while it cleaned up: the next user of the connection is refused. Found by the load
-  of the torture test, without any other fault, when most requests enlist a connection and are
-  cancelled."""

@@ -1,4 +1,4 @@
-//! `docs/internals/protocols.md` is generated from the transition tables and must match them.
+//! `transitions.md` is generated from the transition tables and must match them.
 //!
 //! `UPDATE_DOCS=1` writes the page. Details of the rules are in the module documentation of
 //! `crates/unanimity-core/src/protocol`.
@@ -92,7 +92,8 @@ const RUNS: &str = "
 ## Workflow runs
 
 A run is one coordination with a history and an inbox
-([decision 0016](decisions/0016-workflows-as-a-state-machine.md)). Every input changes its state,
+([decision 0016](../../docs/internals/decisions/0016-workflows-as-a-state-machine.md)).
+Every input changes its state,
 and rows with the input `any` then apply as soon as their condition is true. Queues and schedules
 have the same lifecycle, but never end. A scenario in
 `crates/unanimity-core/tests/scenarios/workflow`
@@ -125,7 +126,8 @@ const QUEUES: &str = "
 ## Queues
 
 A run requests each slot with a ticket, and reports its stages with messages
-([decision 0017](decisions/0017-queues-and-schedules-as-dispatchers.md)). This table is for one
+([decision 0017](../../docs/internals/decisions/0017-queues-and-schedules-as-dispatchers.md)).
+This table is for one
 ticket. A notice is sent after its record, and again until it has arrived. A scenario in
 `crates/unanimity-core/tests/scenarios/queue` covers every row.
 
@@ -306,10 +308,10 @@ fn diagram(rows: &[Row]) -> String {
 
 #[test]
 fn the_page_matches_the_tables() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/protocols.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("transitions.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&file, page()).expect("the page can be written");
     }
     let written = std::fs::read_to_string(&file).unwrap_or_default();
-    assert!(written == page(), "protocols.md differs from the tables; run `make docs`");
+    assert!(written == page(), "transitions.md differs from the tables; run `make docs`");
 }

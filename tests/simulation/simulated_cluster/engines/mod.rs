@@ -1,4 +1,4 @@
-//! The real engine in a deterministic simulation (`docs/internals/simulation.md`).
+//! The real engine in a deterministic simulation (`tests/simulation/README.md`).
 //!
 //! Up to three processes run a real `Coordinator` with the real replicated journal and lock
 //! manager, over real memory stores. Only the communication between them is simulated: `log`
