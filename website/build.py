@@ -194,10 +194,23 @@ def _as_the_generator_reads(text: str, page: Path) -> str:
         lambda link: f"]({up}examples/{link[1]}{'' if link[1].endswith('.ipynb') else '.md'})",
         text,
     )
+    text = re.sub(r"(api/([\w-]+)\.md)#(\w+)\)", _link_to_api, text)
     # The site has no page for the other files of the repository.
-    text = re.sub(r"\[([^]]+)\]\((?:\.\./)+((?:benches|crates|packaging|tests)/[^)]+)\)", r"\1 (`\2`)", text)
+    text = re.sub(
+        r"\[([^]]+)\]\((?:\.\./)+((?:benches|crates|packaging|tests)/[^)]+)\)", r"\1 (`\2`)", text
+    )
     text = re.sub(r"\]\(((?:[\w.]+/)*decisions/)\)", r"](\1README.md)", text)
     return "\n".join([*_indented(text.splitlines()), ""])
+
+
+def _link_to_api(link: re.Match[str]) -> str:
+    """On the site, the anchor of a class or a method is its qualified name."""
+    (page,) = (it for it in PAGES if it.name == link[2])
+    text = (DOCS / "reference" / link[1]).read_text("utf-8")
+    headings = {it.replace(".", "").lower(): it for it in re.findall(r"^##+ (.+)", text, re.M)}
+    owner, dot, method = headings[link[3]].partition(".")
+    name = next(it for it in (*page.names, SERVICE) if it.endswith(f".{owner}"))
+    return f"{link[1]}#{name}{dot}{method})"
 
 
 def _indented(lines: list[str]) -> Iterator[str]:
