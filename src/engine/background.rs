@@ -46,6 +46,9 @@ pub(crate) fn start(core: &Arc<Core>) {
         let interval = core.ports.options.retention_interval;
         core.ports.runtime.spawn_boxed(token_floors::run(Arc::downgrade(core), interval));
     }
+    if let Some(limit) = core.unseen_max() {
+        core.ports.journal.limit_begins(limit);
+    }
     let options = &core.ports.options;
     if options.retention.is_some() || core.ports.consensus.is_some() {
         core.ports.runtime.spawn_boxed(super::retention::run(Arc::downgrade(core)));

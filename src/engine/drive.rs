@@ -241,7 +241,7 @@ impl EngineState {
                 Link::Effect(Effect::Record { record, durability }) => {
                     if entry.may_repeat_removed(core, &record) {
                         let message = "not started: the journal could not be asked about this id \
-                             for longer than its retention, so an earlier request with the id may \
+                             within the retention period, so an earlier request with the id may \
                              have been executed and removed";
                         let code = "request.journal_unavailable";
                         return self.begin_refused(core, key, code, message.to_owned());

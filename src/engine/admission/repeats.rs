@@ -4,7 +4,7 @@
 //! the original by then. Waiting requests are therefore looked up periodically.
 //!
 //! Invariant: a request begins only if its id was never out of sight for as long as retention takes
-//! to remove a coordination.
+//! to remove a coordination. Half of that time is for the wait, and half for the begin's write.
 
 use std::time::Duration;
 
@@ -32,16 +32,22 @@ pub(crate) struct Lookups {
     in_flight: usize,
 }
 
+impl Core {
+    /// How long a request may go without a lookup, and how long its begin may then take.
+    pub(crate) fn unseen_max(&self) -> Option<Duration> {
+        let options = &self.ports.options;
+        Some((options.retention? / 2 + options.retention_interval).max(LOOKUP_MAX))
+    }
+}
+
 impl Entry {
     fn seen_at(&self) -> Timestamp {
         self.looked_up_at.max(self.machine.began_at())
     }
 
-    /// Whether an original can have finished and been removed since the last lookup.
+    /// Whether an original may be gone by the time that a begin would be written.
     fn is_out_of_sight(&self, core: &Core) -> bool {
-        let options = &core.ports.options;
-        let kept = options.retention.map(|age| age + options.retention_interval * 2);
-        kept.is_some_and(|kept| core.clock.now().since(self.seen_at()) > kept.max(LOOKUP_MAX))
+        core.unseen_max().is_some_and(|most| core.clock.now().since(self.seen_at()) > most)
     }
 
     /// Whether this is a begin record that could execute a removed original again.

@@ -6,7 +6,9 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 
+import psycopg
 import pytest
 
 from servers.journal_databases import journal_dsn
@@ -25,8 +27,13 @@ def change(kind, value=1):
     return CoordinationRequest("once", CoordinationType[kind], ["notes"], [put], 100, "strong", {})
 
 
+class View:
+    async def apply_event(self, event):
+        pass
+
+
 def service_of(journal, **retention):
-    stores = {"notes": MemoryStore()}
+    stores = {"notes": MemoryStore(), "view": View()}
     return CoordinationService(stores, journal=journal, config={"retention": retention})
 
 
@@ -99,6 +106,28 @@ async def test_a_repeat_does_not_begin_after_a_freeze_that_outlasts_the_retentio
             assert process.communicate(timeout=PATIENCE)[0].strip() == "request.journal_unavailable"
         finally:
             process.kill()
+
+
+@pytest.mark.long
+async def test_a_begin_that_outlasts_the_retention_is_not_written(postgres):
+    journal, append = journal_dsn(postgres), {"store": "view", "type": "noted", "stream": "s"}
+    requests = [replace(change(kind), consistency_level="session") for kind in KINDS]
+    requests.append(CoordinationRequest("", CoordinationType.EVENT_SOURCING, ["view"], [append]))
+    requests = [replace(it, coordination_id=f"late-{n}") for n, it in enumerate(requests)]
+    async with service_of(journal, finished_days=1e-5, retention_interval_seconds=2) as service:
+        for it in requests:
+            first = replace(it, coordination_id=f"before {it.coordination_id}")
+            (await service.coordinate_transaction(first)).raise_for_state()
+        async with await psycopg.AsyncConnection.connect(journal) as operator:
+            await operator.execute("LOCK coordination_transactions IN SHARE MODE")
+            # The first is then on the server, and the others are queued behind it.
+            callers = [asyncio.create_task(service.coordinate_transaction(it)) for it in requests]
+            began = time.monotonic()
+            await until(lambda: time.monotonic() > began + 6, "the end of the retention")
+        for it, result in zip(requests, await asyncio.gather(*callers), strict=True):
+            assert result.code == "request.journal_unavailable"
+            assert await service.get_coordination_status(it.coordination_id) is None
+            assert (await service.coordinate_transaction(it)).success
 
 
 if __name__ == "__main__":

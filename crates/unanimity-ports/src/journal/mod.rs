@@ -676,6 +676,10 @@ pub trait Journal: Send + Sync {
         self.history(filter, reply.from_answer(move |found: Result<_, _>| found.map(requests)));
     }
 
+    /// Makes a begin fail if it cannot be written within `limit`, because its original may have
+    /// been removed by then. The begin of a part of a run has no limit.
+    fn limit_begins(&self, _limit: Duration) {}
+
     /// Whether a change of another process may precede one that was acknowledged since the last
     /// call. If not, [`Journal::new_changes`] is unnecessary.
     fn take_foreign_changes(&self) -> bool {

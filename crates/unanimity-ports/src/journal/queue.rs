@@ -19,6 +19,7 @@ use crate::model::workflow::run::MessageBody;
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Pending {
     pub append: Append,
+    pub queued_at: Instant,
     /// Whether the caller has received the response.
     pub has_response: bool,
     /// Whether the record was rejected, and must not be written.
@@ -39,6 +40,7 @@ impl Pending {
     pub fn new(append: Append) -> Self {
         Self {
             append,
+            queued_at: Instant::now(),
             has_response: false,
             is_rejected: false,
             is_retry: false,

@@ -22,6 +22,7 @@ use super::error::{Connection, Result, Session, StorageError};
 use super::horizon::Watch;
 use super::shared::{HealthSource, Inner};
 use super::table::get;
+use super::values::Timestamptz;
 use crate::db::process;
 use crate::journal::OwnerState;
 use crate::model::ids::InstanceId;
@@ -48,14 +49,14 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
      FROM journal_instances i WHERE $1::text[] IS NULL OR i.instance_id = ANY($1::text[]) \
      ORDER BY i.started_at";
 
-/// Also returns whether another instance may be alive.
+/// Also returns whether another instance may be alive, and the server's time.
 const HEARTBEAT: &str = "INSERT INTO journal_instances \
      (instance_id, lock_key, machine, process, heartbeat_at) \
      VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3, \
          clock_timestamp() + make_interval(secs => $4)) \
      ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = excluded.heartbeat_at \
      RETURNING EXISTS (SELECT FROM journal_instances WHERE instance_id <> $1::text \
-         AND heartbeat_at > clock_timestamp() - interval '1 minute')";
+         AND heartbeat_at > clock_timestamp() - interval '1 minute'), clock_timestamp()";
 
 const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
@@ -162,9 +163,12 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
     session.hold(&format!("unanimity journal {}", inner.own)).await?;
     let (machine, process) = (process::machine(), process::process());
     let ahead = inner.takeover_delay().saturating_sub(inner.options.grace).as_secs_f64();
-    let own = inner.own.as_str();
+    let (own, sent_at) = (inner.own.as_str(), Instant::now());
     let rows = session.query_prepared(HEARTBEAT, &[&own, &machine, &process, &ahead]).await?;
     inner.outbox.peers.found(super::table::first(&rows)?);
+    for row in &rows {
+        inner.deadlines.note_heartbeat(get::<Timestamptz>(row, 1)?.0, sent_at);
+    }
     Ok(())
 }
 

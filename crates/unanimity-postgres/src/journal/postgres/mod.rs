@@ -349,6 +349,10 @@ impl Journal for PostgresJournal {
         deliveries::begin_read(&self.inner, reply);
     }
 
+    fn limit_begins(&self, limit: Duration) {
+        self.inner.deadlines.set_limit(limit);
+    }
+
     fn take_foreign_changes(&self) -> bool {
         self.inner.has_foreign_changes.swap(false, Ordering::SeqCst)
     }

@@ -15,6 +15,7 @@ use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
 use super::polling::Polls;
 use super::reader::lookups::Lookups;
+use super::writing::deadlines::Deadlines;
 use super::writing::queue::{Queue, Request};
 use super::writing::silence::Silence;
 use crate::base::sync::lock;
@@ -57,6 +58,7 @@ pub(crate) struct Inner {
     pub(crate) woken: Arc<Woken>,
     pub(crate) polls: Polls,
     pub(crate) silence: Silence,
+    pub(crate) deadlines: Deadlines,
     /// The process's shared connection, once a query has borrowed it.
     pub(crate) borrowed: Mutex<Option<Connection>>,
     /// Whether this process has tried to create the index for reads of the stores.
@@ -101,6 +103,7 @@ impl Inner {
             woken: Arc::default(),
             polls: Polls::default(),
             silence: Silence::default(),
+            deadlines: Deadlines::default(),
             borrowed: Mutex::new(None),
             has_tried_index: AtomicBool::new(false),
             has_foreign_changes: AtomicBool::new(false),

@@ -75,6 +75,7 @@ pub(crate) async fn write(
     (changes, decisions): (&[RowChange], Option<&consensus_log::Columns>),
     has_runs: bool,
     is_in_transaction: bool,
+    deadline: Option<Timestamptz>,
 ) -> Result<Written> {
     let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
     // Behind a pooler, only a function keeps its plans.
@@ -92,6 +93,7 @@ pub(crate) async fn write(
             batch.ticket_lock.get_or_insert(USING_TICKETS);
         }
     }
+    batch.deadline = deadline;
     if let Some(lock) = batch.ticket_lock.take_if(|_| is_in_transaction) {
         connection.batch_execute(lock).await?;
     }
@@ -155,6 +157,7 @@ struct Batch<'a> {
     /// The ids and the owners of the rows that may have been replaced.
     old_rows: (Vec<&'a str>, Vec<&'a str>),
     ticket_lock: Option<&'static str>,
+    deadline: Option<Timestamptz>,
     begun: StateColumns<'a>,
     changed: StateColumns<'a>,
     versions_before: Vec<i64>,
@@ -330,6 +333,7 @@ impl<'a> Batch<'a> {
         parts.add(!self.not_erased.is_empty(), &statement::NOT_ERASED, &[&self.not_erased]);
         let (old_ids, old_owners) = &self.old_rows;
         parts.add(!old_ids.is_empty(), &statement::SAME_OWNERS, &[old_ids, old_owners]);
+        parts.add(self.deadline.is_some(), &statement::IN_TIME, &[&self.deadline]);
         let has_records = !self.records.ids.is_empty();
         if (self.has_only_runs && !has_records || self.is_small && !has_events) && !has_bytes {
             let (changed, known) = (&self.changed, &self.versions_before);

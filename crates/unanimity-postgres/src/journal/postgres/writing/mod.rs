@@ -1,6 +1,7 @@
 //! Validates records, and writes them in batches.
 
 pub(super) mod batch;
+pub(super) mod deadlines;
 pub(super) mod events;
 mod notices;
 pub(super) mod queue;

@@ -68,6 +68,10 @@ pub(crate) const SAME_OWNERS: Part = Part::call(
      AND owner <> ($2::text[])[array_position($1::text[], coordination_id::text)]) THEN $! END",
 );
 
+/// See `deadlines`.
+pub(crate) const IN_TIME: Part =
+    Part::call("in_time", "CASE WHEN clock_timestamp() > $1::timestamptz THEN $! END");
+
 /// Does the work of the next six parts. The functions after it see its rows.
 pub(crate) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
 

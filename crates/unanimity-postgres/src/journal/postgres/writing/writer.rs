@@ -16,6 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::batch;
 use super::batch::{Statements, Written};
+use super::deadlines::LATE;
 use super::queue::{Request, Work};
 use super::rewind::{self, LastCommit};
 use super::tails::{self, RecentQueues};
@@ -257,6 +258,9 @@ impl<'a> Writer<'a> {
                 Err(StorageError::Aborted) => continue,
                 loaded => loaded?,
             };
+            if batch.iter().any(|pending| self.inner.deadlines.is_late(pending)) {
+                return Err(StorageError::Unavailable(LATE.to_owned()));
+            }
             let Some((connection, statements)) = &self.connection else { continue };
             let written = adopt::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
@@ -278,7 +282,8 @@ impl<'a> Writer<'a> {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
                 let rows = (&changes[..], decisions.as_ref());
-                batch::write(connection, statements, rows, has_runs, is_locking).await
+                let deadline = self.inner.deadlines.on_server(batch);
+                batch::write(connection, statements, rows, has_runs, is_locking, deadline).await
             };
             match &written {
                 Ok(_) if is_locking => {
@@ -595,6 +600,8 @@ impl<'a> Writer<'a> {
         if silence.is_some() || now.duration_since(since) >= self.inner.options.patience {
             self.fail_pending(&error);
         }
+        let deadlines = &self.inner.deadlines;
+        self.fail_appends(&error, |pending| deadlines.is_late(pending));
         // During a silence, an attempt does not reach the network.
         let retry_at = now + if silence.is_some() { RETRY_DELAY_INITIAL } else { delays.advance() };
         self.backoff = Some(Outage { error, since, delays, retry_at });
@@ -602,11 +609,18 @@ impl<'a> Writer<'a> {
 
     /// Fails the pending begins, messages and queries of callers.
     fn fail_pending(&mut self, error: &JournalError) {
+        self.fail_appends(error, |pending| pending.is_awaited() && pending.append.is_request());
+        for request in std::mem::take(&mut self.requests) {
+            request.fail(error.clone());
+        }
+    }
+
+    /// Fails the chosen records, with their chains.
+    fn fail_appends(&mut self, error: &JournalError, is_chosen: impl Fn(&Pending) -> bool) {
         let mut answers = Vec::new();
         let mut is_dropped = false;
         let is_request = |it: &mut Pending| {
-            is_dropped =
-                if it.is_chained { is_dropped } else { it.is_awaited() && it.append.is_request() };
+            is_dropped = if it.is_chained { is_dropped } else { is_chosen(it) };
             is_dropped
         };
         for pending in self.batch.extract_if(.., is_request) {
@@ -617,9 +631,6 @@ impl<'a> Writer<'a> {
             }
         }
         self.inner.queue.listener.answer(answers);
-        for request in std::mem::take(&mut self.requests) {
-            request.fail(error.clone());
-        }
     }
 
     /// Serves the requests for whether an id is unused, all together.
