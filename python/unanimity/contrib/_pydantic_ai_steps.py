@@ -93,7 +93,7 @@ async def _call(
     return await call_closure(
         _step_name(name),
         attempt,
-        config.options,
+        replace(config.options, author="agent"),
         code=config.tool_function,
         fingerprint=fingerprint,
     )

@@ -56,7 +56,9 @@ class Operator:
         nodes = incident.nodes.values()
         if "cleaned up" in message:
             has_effect = incident.effects() or any(it.kind in ("receive", "child") for it in nodes)
-            assert names == ["clean_up"] and has_effect, self
+            failed = [it for it in nodes if it.fault and it.step in incident.executed]
+            is_in_doubt = any(it.kind != "read" and it.fault != "rejected" for it in failed)
+            assert names == ["clean_up"] and (has_effect or is_in_doubt), self
         else:
             assert all(it.startswith(("reserve", "child")) for it in names), self
             assert incident.undone and any(it.flag and it.step for it in nodes), self

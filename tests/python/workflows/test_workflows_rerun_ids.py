@@ -10,6 +10,7 @@ from uuid import UUID, uuid5
 import pytest
 
 from unanimity import CoordinationService, MemoryStore, UnanimityError, durable
+from unanimity._workflows.replay.run_identity import RunRandom
 from waiting import PATIENCE
 
 CUSTOMER = "6f1c2d3e-4a5b-4c6d-8e7f-901234567890"
@@ -171,3 +172,36 @@ async def test_a_compensated_step_does_not_get_a_code_from_the_old_random_values
         await service.wait_for(run.id, PATIENCE)
         with pytest.raises(UnanimityError, match=r"old random values.*allow=\['book'\]"):
             await run.rerun()
+
+
+async def test_a_rerun_stops_if_its_original_has_recorded_no_draws(monkeypatch: Any) -> None:
+    bookings = []
+
+    async def cancel(code: int) -> None:
+        pass
+
+    @durable.step(compensation=cancel)
+    async def book(code: int) -> None:
+        bookings.append(code)
+
+    @durable.transaction
+    async def record(tx: Any, id: str) -> None:
+        tx.on("guests").put(id, "known")
+
+    @durable.workflow
+    async def stay() -> None:
+        await book(durable.random().randrange(10**6))
+        await record(str(durable.uuid4()))
+        raise LookupError
+
+    stores = {"guests": MemoryStore()}
+    async with CoordinationService(stores, journal="memory:", workflows=[stay]) as service:
+        with monkeypatch.context() as as_in_0_2_0:
+            as_in_0_2_0.setattr(RunRandom, "take_draws", lambda _: None)
+            run = await service.start_workflow(stay)
+            await service.wait_for(run.id, PATIENCE)
+        with pytest.raises(durable.StepFailed, match=r"has stopped.*allow=\['book'\]"):
+            await (run := await run.rerun()).result(PATIENCE)
+        assert len(bookings) == 1
+        with pytest.raises(LookupError):
+            await (await run.rerun(allow=["book"])).result(PATIENCE)

@@ -577,7 +577,7 @@ async def test_a_timeout_is_repeated_only_if_the_run_went_on_with_an_alternative
         plan = await run.rerun(dry_run=True)
         assert plan.to_run == (("ship",) if is_handled else ("quote",))
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=plan.cleanup)).result(30)
         assert await STORES["rows"].get("count") == (1 if is_handled else 10)
 
 
@@ -804,7 +804,7 @@ async def test_a_branch_that_a_failure_has_cancelled_runs_again_despite_its_clea
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["unlock"])).result(30)
     assert sorted(world.since_fix) == ["pay", "ship"]
 
 
@@ -1095,7 +1095,10 @@ async def test_a_step_that_has_an_alternative_is_not_made_with_a_new_reservation
 
 @pytest.mark.parametrize(
     ("answer", "calls"),
-    [({"from_step": "charge"}, ["charge", "ship"]), ({"allow": ["refund"]}, ["ship"])],
+    [
+        ({"from_step": "charge", "allow": ["refund"]}, ["charge", "ship"]),
+        ({"allow": ["refund"]}, ["ship"]),
+    ],
 )
 @pytest.mark.parametrize("is_in_child", [False, True])
 async def test_a_rerun_asks_whether_the_cleanup_has_undone_a_step(answer, calls, is_in_child):
@@ -1126,6 +1129,26 @@ async def test_a_rerun_asks_whether_the_cleanup_has_undone_a_step(answer, calls,
             assert (await service.rerun_workflows(workflow=order, dry_run=dry_run)).failed == 1
         await (await run.rerun(**answer)).result(30)
     assert world.since_fix == calls
+
+
+@pytest.mark.parametrize(("broken", "from_step"), [("charge", None), ("ship", "pack")])
+async def test_a_cleanup_may_have_undone_a_failed_step_or_one_before_from_step(broken, from_step):
+    world = World(broken)
+    charge, pack, ship, refund = map(world.step, ("charge", "pack", "ship", "refund"))
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            for step in (charge, pack, ship):
+                await step()
+        except ValueError:
+            await refund()
+            raise
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        with pytest.raises(InvalidRequest, match=r"refund\(\) cleaned up"):
+            await run.rerun(from_step=from_step)
 
 
 @pytest.mark.parametrize("option", ["pivot", "undone"])
@@ -1220,7 +1243,7 @@ async def test_the_order_of_a_dict_does_not_change_a_call():
         (lambda id: {"customer_id": 7, "number": id}, False),
     ],
 )
-async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, is_known):
+async def test_a_closure_is_recognized_by_the_ids_in_its_record(record, is_known):
     paid, is_broken = [], True
 
     @durable.workflow
@@ -1237,11 +1260,12 @@ async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, 
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         is_broken = False
-        await (await (answered(run, allow=["pay"]) if is_known else run.rerun())).result(30)
-    if not is_known:
-        await until(lambda: "key of the call in the same position" in caplog.text)
-    else:
-        assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
+        if is_known:
+            await (await answered(run, allow=["pay"])).result(30)
+            assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
+        else:
+            with pytest.raises(InvalidRequest, match=r"only their order.*keep=\['pay'\]"):
+                await run.rerun()
 
 
 @pytest.mark.integration
@@ -1777,7 +1801,7 @@ async def test_a_call_runs_again_once_its_failed_cleanup_has_completed():
         run = await run.rerun()
         await shows(run, "failed")
         assert "followed its error: mail()" in (await run.describe()).message
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["mail"])).result(30)
     assert world.since_fix == ["mail", "pay"]
 
 
@@ -1860,7 +1884,7 @@ async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure(is_fl
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["notify"])).result(30)
     assert len(set(world.keys["notify"])) == 2
 
 
@@ -1899,7 +1923,7 @@ async def test_no_notice_of_a_success_gets_the_key_of_a_failure_in_a_branch(plac
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         is_down = False
-        await (await run.rerun(allow=["notify"] * (len(bad) < 4))).result(30)
+        await (await run.rerun(allow=["notify"])).result(30)
 
 
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -1931,14 +1955,7 @@ async def test_a_wait_whose_timeout_has_ended_the_run_begins_again(is_reported):
     assert world.since_fix == ["notify"] and len(set(world.keys["notify"])) == 1 + is_reported
 
 
-RESTARTED = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="days=7"),
-    reason="a rerun restarts a sleep, like a timeout",
-)
-
-
-@pytest.mark.parametrize("days", [1, pytest.param(10, marks=RESTARTED)])
+@pytest.mark.parametrize("days", [1, 10])
 async def test_the_rerun_of_a_cancelled_sleep_wakes_on_time(days):
     welcome = World().step("welcome")
 
@@ -1978,9 +1995,9 @@ async def test_a_cleanup_is_not_repeated_for_another_error():
             raise
 
     async with memory_service(workflows=[order]) as service:
-        run = await (await failed(service, order)).rerun()
+        run = await (await failed(service, order)).rerun(allow=["credit"])
         await shows(run, "failed")
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["credit"])).result(30)
     assert world.calls == ["credit"]
 
 
@@ -2353,7 +2370,7 @@ async def test_cleanup_is_named_and_need_not_be_reached(how, monkeypatch):
         await shows(run, "failed")
         world.fix()
         assert (await run.rerun(dry_run=True)).cleanup == ("mark",)
-        await (await run.rerun()).result(30)
+        await (await run.rerun(allow=["mark"])).result(30)
     assert world.since_fix == ["ship"]
 
 
@@ -2392,7 +2409,10 @@ async def test_a_finally_block_does_not_repeat_its_call_with_another_time_or_id(
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order, id="order-7")
         world.fix()
-        await (await answered(run, keep=["bill"])).result(30)
+        run = await run.rerun(allow=["bill"])
+        with pytest.raises(durable.StepFailed, match=re.escape("keep=['bill']")):
+            await run.result(30)
+        await (await run.rerun(keep=["bill"])).result(30)
     assert world.since_fix == ["ship"]
 
 
@@ -2446,7 +2466,7 @@ def test_an_error_that_is_handled_around_the_service_makes_no_call_a_cleanup():
         async with memory_service(workflows=[order]) as service:
             run = await failed(service, order)
             world.fix()
-            await (await run.rerun()).result(30)
+            await (await run.rerun(allow=["mark"])).result(30)
 
     try:
         asyncio.get_running_loop()
@@ -2536,7 +2556,7 @@ async def test_the_closures_of_one_task_are_matched_by_position_after_an_added_s
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         world.fix()
-        await (await run.rerun()).result(30)
+        await (await answered(run, keep=["pay"])).result(30)
     assert world.calls == [*"abc", "ship", "fix", "ship"]
 
 
@@ -2563,7 +2583,7 @@ async def test_tasks_that_share_a_list_never_get_each_others_results(sleep):
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         world.fix()
-        rerun = await run.rerun()
+        rerun = await run.rerun(keep=["pay"])
         (outcome,) = await asyncio.gather(rerun.result(30), return_exceptions=True)
     has_stopped = sleep != "unchanged" and "the rerun has stopped" in str(outcome)
     assert has_stopped or outcome == {it: it for it in "abcdef"}
@@ -2597,7 +2617,7 @@ async def test_tasks_with_one_item_each_pay_once_or_stop_if_their_order_changes(
     async with memory_service(workflows=[batch]) as service:
         run = await failed(service, batch)
         broken.clear()
-        run = await run.rerun()
+        run = await run.rerun(keep=["pay"])
         if adds_sleep:
             # Both cases make the same calls, so only the operator knows who has which item.
             with pytest.raises(durable.StepFailed, match=r"has stopped.*keep=\['pay'\]"):

@@ -113,9 +113,9 @@ class RerunPlan(Printed):
 
     `cleanup` names the calls that the original run made while it was handling its error, such as a
     refund in an `except` block. Read-only calls are not listed. The rerun does not undo these
-    calls. If one of them may have undone a completed step, as a refund undoes a charge, `rerun`
-    raises `InvalidRequest`. Pass that step's name as `from_step` to execute it again, or name the
-    cleanup calls in `allow` if they have undone nothing.
+    calls. If one of them may have undone a step, as a refund undoes a charge, `rerun` raises
+    `InvalidRequest`. Pass the name of any undone step as `from_step` to execute it again, and name
+    the cleanup calls in `allow` to confirm that they have undone nothing else.
 
     Examples:
         >>> from unanimity import durable
@@ -167,8 +167,8 @@ def note_on_cleanup(names: Iterable[str]) -> str:
     """Say that a rerun does not know what the cleanup of its original has undone."""
     shown = ", ".join(f"{it}()" for it in names)
     return (
-        f"{shown} cleaned up after the error; if that undid a step, name the step in from_step, "
-        "and otherwise name the cleanup in allow"
+        f"{shown} cleaned up after the error; name any step that it undid in from_step, and the "
+        "cleanup in allow"
     )
 
 

@@ -443,6 +443,10 @@ class Timers:
             heapq.heapify(self._heap)
             self._cancelled = 0
 
+    def count(self) -> int:
+        """Return the number of timers that are not cancelled."""
+        return sum(not handle.cancelled() for _, _, handle in self._heap)
+
     def shift(self, seconds: float) -> None:
         """Postpone all timers."""
         self._heap = [(when + seconds, count, handle) for when, count, handle in self._heap]

@@ -327,8 +327,12 @@ class Run:
         return arguments if origin["arguments"] is None else origin["arguments"]
 
     def _resume(self, at: int, run_id: str, number: int, elapsed_until: int) -> None:
-        """Move a rerun to the present. Its timers keep the time that they had left."""
-        if self.used_timers is not None:
+        """Move a rerun to the present. Its timers keep the time that they had left.
+
+        A timer that is all that the function waits for is no timeout, so it keeps its due time.
+        """
+        is_asleep = self.timers.count() == 1 and not (self.open_calls or self.awaited_topics())
+        if self.used_timers is not None and not (is_asleep and self.patched("unanimity.sleeps on")):
             self.used_timers.shift(max(0.0, at / 1e6 - max(self.now, elapsed_until / 1e6)))
         if self.seed != (run_id, number):
             # A generator that the function has kept must not continue the original's sequence.

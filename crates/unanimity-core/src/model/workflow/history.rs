@@ -149,6 +149,8 @@ pub enum Author {
     Handle,
     /// The package's, for a draft.
     Draft,
+    /// The package's, for an agent's model or tool.
+    Agent,
 }
 
 impl Target {

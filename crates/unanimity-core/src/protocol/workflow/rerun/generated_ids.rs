@@ -78,7 +78,7 @@ impl EarlierCall {
     }
 
     /// Whether it is a step that may change something, or a child that has called one.
-    fn makes_changes(&self) -> bool {
+    pub(super) fn makes_changes(&self) -> bool {
         let has_one = self.child.as_ref().is_none_or(|it| it.calls.iter().any(Self::makes_changes));
         has_one && self.may_change() && !self.is_internal()
     }

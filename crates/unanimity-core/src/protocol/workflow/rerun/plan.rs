@@ -38,8 +38,18 @@ pub fn plan(
     // A new answer for a name replaces the one that a stopped rerun has passed on.
     all.keep.retain(|it| !answers.allow.contains(it) && answers.from_step.as_ref() != Some(it));
     all.allow.retain(|it| !answers.keep.contains(it));
-    all.keep.extend(answers.keep.iter().cloned());
-    all.allow.extend(answers.allow.iter().cloned());
+    // The answer to a question only lets the rerun start. It still stops if tasks overtake each
+    // other or a cleanup may be repeated, until it gets that answer again.
+    let (alike, cleanup) = (all.alike_closures(arguments), all.doubted_cleanup(arguments));
+    for (given, asked, names) in
+        [(&answers.keep, alike, &mut all.keep), (&answers.allow, cleanup, &mut all.allow)]
+    {
+        for name in given {
+            if !(asked.contains(name) && all.confirmed.insert(name.clone())) {
+                names.insert(name.clone());
+            }
+        }
+    }
     if let Some(name) = &answers.from_step {
         all.choose(name)?;
     }

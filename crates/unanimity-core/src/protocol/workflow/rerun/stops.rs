@@ -127,6 +127,13 @@ impl Workflow {
                 "{stopped} it may repeat or replace a call of the run '{of}'{answers}"
             ));
         }
+        if !is_allowed && self.may_have_old_draw(heir, call) {
+            let when = "if none of its arguments comes from a random value";
+            return Err(format!(
+                "{stopped} it could get an id or a code that it has used; start a new run{}",
+                self.answer(heir, when, "allow", &[name.clone()].into())
+            ));
+        }
         let is_new = call.index.is_none() && !is_allowed && !target.is_read_only;
         let key = (name.clone(), call.digest.clone());
         let is_moved = || {
@@ -141,6 +148,21 @@ impl Workflow {
             ));
         }
         Ok(())
+    }
+
+    /// Whether a change starts afresh after random values that may be the original's. Version 0.2.0
+    /// recorded no draws, so `questions` cannot know that before the rerun.
+    fn may_have_old_draw(&self, heir: &Inheritance, call: &Held) -> bool {
+        let is_fresh = |it: &EarlierCall| {
+            it.target.name == call.new.policy.target.name && it.runs_again() && it.makes_changes()
+        };
+        let held = self.execution.rerun.held.iter().chain([call]).map(|it| &it.new.draws);
+        let own = self.history.calls.values().map(|it| &it.scheduled.draws);
+        heir.keeps_seed
+            && call.index.is_none_or(|it| is_fresh(&heir.calls[it]))
+            && heir.calls.iter().all(|it| it.draws.is_empty())
+            && heir.calls.iter().any(is_fresh)
+            && held.chain(own).flatten().any(|it| !it.is_empty())
     }
 
     /// Stops an idle function, unless a timer or a message may lead it on.
