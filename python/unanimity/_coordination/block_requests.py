@@ -72,6 +72,8 @@ _DELIVERING = "unanimity.delivering/"
 # How long the release of a lock may take after those attempts.
 _RELEASE_SECONDS = 2.0
 _PRUNE_MIN = 64
+# How long a request waits for an earlier one of its block.
+_VACATE_SECONDS = 30
 _CHANGES = (CoordinationType.EVENTUAL_CONSISTENCY, "eventual_consistency")
 _Result = TypeVar("_Result")
 _Submitted = TypeVar("_Submitted")
@@ -95,8 +97,14 @@ class Origin:
 class _Holder(Origin):
     """A caller whose locks must outlast the request, which names them."""
 
-    def __init__(self, service: ServiceCore, locks: set[LentLock], joined: set[LentLock]) -> None:
-        self._service, self._locks = service, locks - joined
+    def __init__(
+        self,
+        service: ServiceCore,
+        locks: set[LentLock],
+        joined: set[LentLock],
+        held: list[LentLock],
+    ) -> None:
+        self._service, self._locks, self._borrowed = service, locks - joined, held
         self.joining: Future[None] | None = cover(joined)
         """Like `ending`, for the locks that a change joins, and needs only until it is accepted."""
         self.ending: Future[None] | None = cover(self._locks)
@@ -119,6 +127,18 @@ class _Holder(Origin):
                 _uncover_later(self._service, self.request, future, self._locks, ending)
             if joining is not None:
                 _uncover_when_accepted(self._service, self.request.coordination_id, future, joining)
+            if self._borrowed and not (future.done() and _is_over(future)):
+                self._note_unfinished(joining or ending)
+
+    def _note_unfinished(self, ending: Future[None] | None) -> None:
+        """Make the next borrowers wait, as they would outside a block."""
+        for lock in self._borrowed:
+            if ending is not None:
+                lock.borrowers.add(ending)
+                ending.add_done_callback(lock.borrowers.discard)
+            if is_change(self.request):
+                new = Deliveries(self._service, lock.resource_id)
+                lock.changes.setdefault(self._service, new).add(self.request.coordination_id)
 
 
 _PLAIN: AbstractAsyncContextManager[Origin] = nullcontext(Origin())
@@ -150,13 +170,14 @@ def _holds_under_id(service: ServiceCore, request: CoordinationRequest) -> bool:
 
 @asynccontextmanager
 async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> AsyncIterator[Origin]:
-    async with lent_to(request, service._lock_layers()) as held:
+    async with lent_to(request, service._lock_layers()) as lent:
         await service._ready()
+        held = [it for it in lent if await _is_vacated(service, request, it)]
         locks, around = covering(request, held), locks_to_confirm()
         own = [it for it in around if it.manager is service._built_in_locks()]
         guarded = [it for it in own if it in locks]
         needed = needed_by(request)[0] if is_change(request) else set()
-        holder = _Holder(service, locks, {it for it in locks if it.resource_id in needed})
+        holder = _Holder(service, locks, {it for it in locks if it.resource_id in needed}, held)
         try:
             problem = await problem_with(it for it in around if it not in guarded)
             lenders, is_holder = lenders_for(service, needed), _holds_under_id(service, request)
@@ -165,6 +186,27 @@ async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> Asyn
         finally:
             for ending in filter(None, (holder.ending, holder.joining)):
                 ending.set_result(None)
+
+
+async def _is_vacated(service: ServiceCore, request: CoordinationRequest, lock: LentLock) -> bool:
+    """Wait until the block's earlier requests no longer need a lock.
+
+    If that fails, the request asks for the lock itself, and gets the error of that wait.
+    """
+    changes = None if is_change(request) else lock.changes.get(service)
+    timeout: object = request.timeout_seconds
+    seconds = min(timeout, _VACATE_SECONDS) if isinstance(timeout, (int, float)) else 0
+    until, backoff = monotonic() + seconds, Backoff(*_POLL_SECONDS)
+    with suppress(JournalError):
+        while lock.borrowers or (changes is not None and await changes.hold_key()):
+            failing = await service._call_coordinator(
+                Coordinator.failing_changes, [lock.resource_id]
+            )
+            if not monotonic() < until or (changes is not None and any(failing)):
+                return False
+            await backoff.sleep()
+        return True
+    return False
 
 
 def _uncover_later(
@@ -320,6 +362,15 @@ class Deliveries:
                         return None
                     await backoff.sleep()
 
+    async def hold_key(self) -> bool:
+        """Whether one of them has yet to change the lock's key, and is not parked."""
+        for id in [*self._ids]:
+            record = await self._service._describe(id)
+            if record is not None and _holds_key(record, self._lock_name):
+                return True
+            self._ids.discard(id)
+        return False
+
     async def _was_attempted(self, id: str) -> bool:
         record = await self._service._describe(id)
         if record is None or record.completed_at is not None:
@@ -336,6 +387,19 @@ class Deliveries:
             if (earlier := await self._service._describe(first)) is not None:
                 failing |= _unfinished_stores(earlier, only_failed=True)
         return _unfinished_stores(record, only_failed=False) <= failing
+
+
+def _holds_key(record: CoordinationRecord, name: str) -> bool:
+    """Whether a request still needs the lock with this name."""
+    kind, operations = record.coordination_type.value, record.operations
+    if record.consistency_level != "strong" or record.completed_at is not None:
+        return False
+    if record.coordination_type in _CHANGES and record.steps:
+        # A change holds a key only until that key is delivered or parked.
+        steps = zip(operations, record.steps, strict=False)
+        operations = [it for it, step in steps if step.state not in ("completed", "parked")]
+    names, prefixes = resources_of(kind, operations)
+    return name in names or name.startswith(tuple(prefixes))
 
 
 def _unfinished_stores(record: CoordinationRecord, *, only_failed: bool) -> set[str]:
@@ -487,15 +551,7 @@ class KeyGuard(Guard):
         self._settled.add(id)
 
     def _must_await(self, record: CoordinationRecord) -> bool:
-        kind, operations = record.coordination_type.value, record.operations
-        if record.consistency_level != "strong" or record.completed_at is not None:
-            return False
-        if record.coordination_type in _CHANGES and record.steps:
-            # A change holds a key only until that key is delivered or parked.
-            steps = zip(operations, record.steps, strict=False)
-            operations = [it for it, step in steps if step.state not in ("completed", "parked")]
-        names, prefixes = resources_of(kind, operations)
-        return self._lock_name in names or self._lock_name.startswith(tuple(prefixes))
+        return _holds_key(record, self._lock_name)
 
     async def _await_request(self, id: str) -> None:
         backoff = Backoff(*_POLL_SECONDS)

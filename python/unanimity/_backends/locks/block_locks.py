@@ -47,6 +47,9 @@ class PendingDeliveries(Protocol):
     async def first_attempts(self) -> None:
         """Wait until each has succeeded, or has failed once."""
 
+    async def hold_key(self) -> bool:
+        """Whether one of them has yet to change the lock's key, and is not parked."""
+
 
 class LentLock:
     """A lock that the task that created this object holds until `end`."""
@@ -59,6 +62,8 @@ class LentLock:
         "_sharing",
         "_use",
         "_withdraw_notice",
+        "borrowers",
+        "changes",
         "deliveries",
         "endings",
         "give_notice",
@@ -85,6 +90,10 @@ class LentLock:
         self._is_over = False
         self.endings: set[Future[None]] = set()
         """The ends of transactions that rely on the lock. They may run on other event loops."""
+        self.borrowers: set[Future[None]] = set()
+        """The `endings` of the requests that have borrowed it, and have outlasted their callers."""
+        self.changes: dict[object, PendingDeliveries] = {}
+        """The changes that have joined it, and may not have been delivered."""
         self.deliveries: dict[object, PendingDeliveries] = {}
         self.give_notice: Callable[[], Awaitable[Callable[[], Awaitable[None]]]] | None = None
         """Announces that only deliveries keep the lock. Returns a function that withdraws that."""
