@@ -42,6 +42,7 @@ fn step_call(id: &str, work: Work, operation: Value) -> ExecuteCall {
         context: StepResults::default(),
         timeout: PATIENCE,
         attachment: None,
+        lost_result: None,
     }
 }
 

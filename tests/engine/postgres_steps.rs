@@ -164,6 +164,7 @@ fn step_call(id: &str, work: Work, operations: Vec<Value>) -> ExecuteCall {
         context: StepResults::default(),
         timeout: PATIENCE,
         attachment: None,
+        lost_result: None,
     }
 }
 

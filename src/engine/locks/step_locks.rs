@@ -12,7 +12,7 @@
 //! result of its operation is on disk, or while no call on its key can be in flight. A coordination
 //! has at most one request of this module pending.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::model::notes::REFERENCES_KEY;
 use crate::model::operation::Operation;
 use crate::model::outcome::Decision;
 use crate::model::request::{CoordinationRequest, CoordinationType, HOP_KEY};
-use crate::model::step::{StepAnswer, StepState, StepSummary, Work};
+use crate::model::step::{StepAnswer, StepResults, StepState, StepSummary, Work};
 use crate::model::value::Value;
 use crate::participants::{has_reference, resolved};
 use crate::protocol::key_order::{OrderingKey, troubles};
@@ -54,6 +54,8 @@ pub(crate) type Lock = (ResourceId, LockMode);
 pub(crate) struct StepLocks {
     /// The steps that have late keys.
     late_steps: Vec<usize>,
+    /// The locks of the compensations whose stores have revealed a lost result, by step.
+    revealed: BTreeMap<usize, BTreeSet<Lock>>,
     held: BTreeSet<Lock>,
     /// The grants under the names of its caller.
     lent: Vec<(RequesterId, Grant)>,
@@ -219,11 +221,20 @@ impl Entry {
         let late = steps.late_steps.iter().filter(|it| *work == Work::Execute || *it == step);
         let results = context.iter().map(|(step, result)| (step, &**result));
         let mut locks = late_locks(request, late.copied(), results);
+        locks.extend(steps.revealed.get(step).into_iter().flatten().cloned());
         let planned = self.machine.locks().iter();
         let lent = planned.filter(|it| self.origin.lenders.contains_key(&it.resource));
         locks.extend(lent.map(|it| (it.resource.clone(), it.mode)));
         locks.retain(|(resource, _)| !self.is_borrowed(resource));
         locks
+    }
+
+    /// Whether a step's compensation may have a late key that only its store can reveal.
+    pub(crate) fn lacks_late_key(&self, step: usize, context: &StepResults) -> bool {
+        let Some(steps) = &self.locks.steps else { return false };
+        steps.late_steps.contains(&step)
+            && !steps.revealed.contains_key(&step)
+            && context.iter().all(|it| it.0 != step)
     }
 
     /// Whether its block keeps this lock for it until it has finished.
@@ -291,6 +302,14 @@ impl EngineState {
             |it: &&Grant| matches!(it.mode, LockMode::Exclusive | LockMode::IntentExclusive);
         let held = parent.locks.grants.iter().filter(writes);
         entry.origin.lenders.extend(held.map(|it| (it.resource.clone(), name.clone())));
+    }
+
+    /// Makes the next attempt of a compensation wait for the keys in these results.
+    pub(crate) fn note_revealed(&mut self, key: SlotKey, step: usize, results: &StepResults) {
+        let Some(entry) = self.table.get_mut(key) else { return };
+        let Some(steps) = &mut entry.locks.steps else { return };
+        let results = results.iter().map(|(step, result)| (step, &**result));
+        steps.revealed.insert(step, late_locks(entry.machine.request(), [step], results));
     }
 
     /// Returns an effect, unless it is a call that must wait for locks.

@@ -4,7 +4,7 @@
 //! Invariant: a response reaches only the coordination that made the call, even if its slot has
 //! been reused.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::base::failpoint;
@@ -136,7 +136,16 @@ impl EngineState {
         // The result of a saga step is passed to later steps. All other results are only displayed.
         let is_needed =
             work == Work::Execute && request.kind == CoordinationType::SagaOrchestration;
+        let lacks_key = work == Work::Compensate && entry.lacks_late_key(step, &context);
+        let lost_result = lacks_key.then(|| Arc::new(OnceLock::new()));
+        let lost = lost_result.clone().map(|result| (result, context.clone()));
         let reply = core.reply(move |core, answer: StepAnswer| {
+            if let Some((result, context)) = &lost
+                && let Some(result) = result.get()
+            {
+                let results = context.with(step, Arc::new(Value::clone(result)));
+                core.post_work(move |state, _| state.note_revealed(key, step, &results));
+            }
             let answer = shorten_step_answer(answer, result_max, is_needed);
             failpoint::hit("after_ask", &point);
             if let Some(stopwatch) = &stopwatch {
@@ -169,7 +178,8 @@ impl EngineState {
         }
         let attachment = entry.attachment.clone();
         let work = store_work;
-        let call = ExecuteCall { request, step, work, attempt, context, timeout, attachment };
+        let call =
+            ExecuteCall { request, step, work, attempt, context, timeout, attachment, lost_result };
         adapter.execute(call, reply);
     }
 

@@ -3,14 +3,16 @@
 import asyncio
 import os
 import signal
+import sqlite3
 import sys
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
 
 import forked
 import suite
+from operating.cli_journals import run_forked
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble
 from unanimity import (
@@ -22,6 +24,7 @@ from unanimity import (
     LockTimeout,
     OperationResult,
     PrepareResult,
+    SqliteStore,
     TransactionState,
     ZooKeeperLockManager,
 )
@@ -428,6 +431,32 @@ async def test_a_read_takes_its_locks_next_to_a_change(keys, make_service, store
         await task
 
 
+@pytest.mark.parametrize("kind", [CHANGE, SAGA])
+async def test_a_transaction_waits_for_the_unfinished_request_of_its_block(kind, opened, store):
+    async with opened(store) as service, service.lock("s/k"):
+        gate, first = store.hold("first"), submit(service, kind, step("first", "k"))
+        await until(lambda: store.called)
+        first.cancel()
+        await asyncio.wait([first])
+        assert not await submit(service, TWO_PHASE, op("early", "k"), seconds=0.2)
+        second = submit(service, TWO_PHASE, op("second", "k"))
+        gate.set()
+        assert await second
+    assert store.called == ["first", "second"]
+
+
+async def test_a_transaction_does_not_overtake_the_failing_change_of_its_block(opened, store):
+    async with opened(store) as service, service.lock("s/k"):
+        store.down = {"first"}
+        await submit(service, CHANGE, op("first", "k"), id="failing", seconds=0.2)
+        refused = await submit(service, TWO_PHASE, op("early", "k"))
+        assert not refused and "'failing'" in refused.error_message
+        store.down.clear()
+        await service.wait_for("failing")
+        assert await submit(service, TWO_PHASE, op("second", "k"))
+    assert store.done == ["first", "second"]
+
+
 # ---- the death of a process ----------------------------------------------------------------------
 
 PROGRAM = """
@@ -516,6 +545,59 @@ async def test_the_next_holder_lets_the_request_of_a_dead_block_finish_first(
         async with next_holder(survivor):
             assert "write" in store.done
         await dying
+
+
+LOST_RESULT = """
+import asyncio, sys
+from unanimity import CoordinationService, SqliteStore
+sys.path.insert(0, sys.argv[1])
+from test_strong_excludes import CoordinationType, submit
+
+async def main(folder, kind):
+    key = {"$result": "add", "path": ["rows", 0, "name"]}
+    undo = {"type": "execute", "statement": "DELETE FROM t", "key": key}
+    add = {"store": "s", "type": "execute", "operation_id": "add", "compensation": undo}
+    add["statement"] = "INSERT INTO t VALUES ('k') RETURNING name"
+    stores = {"s": SqliteStore(folder + "/s.db")}
+    async with CoordinationService(stores, journal=folder + "/journal.db") as service:
+        await submit(service, CoordinationType(kind), add, id="killed")
+
+asyncio.run(main(*sys.argv[2:]))
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")
+@pytest.mark.parametrize("kind", [SAGA, ROUTE])
+async def test_a_compensation_locks_the_key_in_a_lost_result(kind, make_service, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "s.db")) as database:
+        database.execute("CREATE TABLE t (name)")
+    words = [sys.executable, "-c", LOST_RESULT, Path(__file__).parent, tmp_path, kind.value]
+    armed = {"PYTHONPATH": suite.python_path(), "UNANIMITY_CRASH_AT": "after_ask:execute:add"}
+    ended = await asyncio.to_thread(forked.run, words, env=os.environ | armed)
+    assert ended.returncode == -signal.SIGKILL
+    async with make_service({}) as reader:
+        # A choreographed step is a saga of its own.
+        (id,) = [
+            it.coordination_id for it in await reader.history() if it.coordination_type is SAGA
+        ]
+    abort = ["abort", id, "--reason", "stop", "--journal", tmp_path / "journal.db"]
+    assert not (await asyncio.to_thread(run_forked, *map(str, abort))).returncode
+    rows = SqliteStore(tmp_path / "s.db")
+
+    async def is_blocked_or_undone():
+        return await has_waiter(holder) or not await rows.fetch("SELECT 1 FROM t")
+
+    async with make_service({}) as holder:
+        await holder._manager().acquire_lock("s/k", "shared", "reader")
+        service = make_service({"s": rows})
+        starting = asyncio.ensure_future(service.start())
+        await until(is_blocked_or_undone)
+        found = await rows.fetch("SELECT 1 FROM t")
+        await holder._manager().release_all("reader")
+        await starting
+        async with service:
+            await service.wait_for("killed")
+            assert found and not await rows.fetch("SELECT 1 FROM t")
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="platform: it needs SIGKILL")

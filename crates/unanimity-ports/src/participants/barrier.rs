@@ -117,7 +117,14 @@ impl BarrierState {
         match self.action(call.work) {
             StepAction::Answer(answer) => Err(answer),
             StepAction::RecordEmpty => Ok(None),
-            StepAction::Perform => self.operation(call).map_err(|what| invalid(call, &what)),
+            StepAction::Perform => {
+                if let (Some(Executed::Done(own)), Some(lost)) = (&self.executed, &call.lost_result)
+                {
+                    lost.get_or_init(|| own.clone());
+                    return Err(conflicted(format!("{} needs a lock first", describe_work(call))));
+                }
+                self.operation(call).map_err(|what| invalid(call, &what))
+            }
         }
     }
 

@@ -75,7 +75,7 @@ use crate::base::seed::seed;
 pub use parameters::NAMED_PARAMETERS;
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::base::reply::{LOST, Lost, Reply};
@@ -225,6 +225,9 @@ pub struct ExecuteCall {
     pub timeout: Duration,
     /// The caller's attachment; `None` after recovery.
     pub attachment: Option<Attachment>,
+    /// Present if a compensation must not run yet, because its key is in the operation's result,
+    /// which the engine lacks. A barrier that has the result puts it here.
+    pub lost_result: Option<Arc<OnceLock<Value>>>,
 }
 
 impl ExecuteCall {

@@ -156,6 +156,7 @@ pub(super) fn step_call(coordination: &str, work: Work, operations: Vec<Value>) 
         context: StepResults::default(),
         timeout: PATIENCE,
         attachment: None,
+        lost_result: None,
     }
 }
 
