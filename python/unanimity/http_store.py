@@ -159,6 +159,11 @@ class HttpStore(IStorageStore):
         body = {**step_body(request), "operation": request._operation_to_undo()}
         return await self._call("compensate", body, request.timeout_seconds)
 
+    async def _clear_native(self, transactions: list[tuple[str, list[str]]]) -> None:
+        """Like `forget_transactions`, with the operation ids that a built-in store needs."""
+        ended = [{"transaction_id": id, "operation_ids": steps} for id, steps in transactions]
+        await self._call("forget", {"transactions": ended})
+
     async def close(self) -> None:
         """Close this client's connections, without aborting any prepared transactions."""
         threads, self._threads = self._threads, None
@@ -202,6 +207,9 @@ class HttpStore(IStorageStore):
                 if status == 200:
                     return self._read(method, text)
                 error_text = f"HTTP {status}: {text[:200].decode(errors='replace')}"
+                if method == "forget" and status in (404, 501):
+                    # The method is optional, and a server in another language may lack its path.
+                    return None
                 if status == 501:
                     # The remote store does not implement the method.
                     return [] if method == "list" else self._rejection(method, error_text)

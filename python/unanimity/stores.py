@@ -34,7 +34,7 @@ from ._stores import (
     PrepareRequest,
     PrepareResult,
 )
-from ._stores.answers import with_failure
+from ._stores.answers import with_failure, with_results
 from ._stores.lazy_client import checked_text
 from ._stores.leases import live_services
 from ._stores.listing import keys_of_folder, pages_of
@@ -228,14 +228,15 @@ class NativeStore(IStorageStore):
         is granted; see `PrepareRequest`. If you call this method yourself, for example in a test,
         you can pass plain ints as tokens, and the store assumes that their locks are exclusive.
         """
-        answer: tuple[str, str | None, object] = await call_engine(
+        answer: tuple[str, str | None, object, list[Any] | None] = await call_engine(
             self._native.prepare,
             request.transaction_id,
             request.operations,
             request.timeout_seconds,
             request.fencing_tokens or None,
         )
-        return with_failure(PrepareResult(self.store_name, *self._checked(answer[:2])), answer[2])
+        vote = with_failure(PrepareResult(self.store_name, *self._checked(answer[:2])), answer[2])
+        return with_results(vote, answer[3])
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Commit the changes that `prepare_transaction` has saved for this transaction id.

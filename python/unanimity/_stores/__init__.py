@@ -476,8 +476,8 @@ class IStorageStore(ABC):
         transactions.
 
         The inherited method does nothing. `MemoryStore`, `FileStore`, `RedisStore` and the SQL
-        stores delete their records without it. `HttpStore` does not forward the call to the remote
-        store.
+        stores delete their records without it. `HttpStore` tells the remote store to delete
+        its records.
         """
         return None
 

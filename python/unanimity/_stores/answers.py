@@ -88,3 +88,10 @@ def with_failure(result: _Result, facts: object) -> _Result:
     if facts is not None:
         vars(result)["_failure"] = facts
     return result
+
+
+def with_results(vote: _Result, results: object) -> _Result:
+    """Attach to a vote what each operation has returned, or None for it. The engine reads them."""
+    if results is not None:
+        vars(vote)["_results"] = results
+    return vote

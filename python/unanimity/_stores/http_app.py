@@ -23,6 +23,7 @@ from .._engine import ignored_field
 from .._exceptions import ConfigError
 from .._runtime import bridge
 from . import OperationResult, PrepareResult, is_async, own_method
+from .answers import is_failure
 from .errors import is_permanent
 from .fields import fields_of
 from .http_protocol import (
@@ -135,7 +136,7 @@ class StoreApp:
             body = await _body_of(receive)
         except Refusal as refusal:
             return refusal.status, {"error": str(refusal)}
-        if method == "list":
+        if method in ("list", "forget"):
             return await self._call_store(method, body)
         return await self._once(method, body)
 
@@ -177,7 +178,7 @@ class StoreApp:
         if method == "compensate" and (step := self._running.get(key_of("execute", body))):
             # The caller has stopped waiting for the step, but its attempt has not ended.
             await asyncio.wait([step])
-        function = own_method(self.store, METHODS[method])
+        function = self._forget if method == "forget" else own_method(self.store, METHODS[method])
         if function is None:
             return 501, {"error": f"the store does not implement {METHODS[method]}()"}
         try:
@@ -200,6 +201,14 @@ class StoreApp:
                 return 200, answer_body(method, failed)
             return 500, {"error": text}
         return 200, answer
+
+    async def _forget(self, ended: list[tuple[str, list[str]]]) -> None:
+        """Clear the store as a service does."""
+        forget = own_method(self.store, "forget_transactions")
+        if forget is not None and is_failure(await _call_method(forget, [it[0] for it in ended])):
+            raise RuntimeError("forget_transactions() has returned a failure")
+        if (clear := getattr(type(self.store), "_clear_native", None)) is not None:
+            await clear(self.store, ended)
 
     def _refusal(
         self, method: str, arguments: tuple[Any, ...]

@@ -26,7 +26,7 @@ from . import (
     PrepareRequest,
     PrepareResult,
 )
-from .answers import is_plain_success, states_failure
+from .answers import is_plain_success, states_failure, with_results
 
 BODY_BYTES_MAX = 16 << 20
 KEY_HEADER = "idempotency-key"
@@ -38,6 +38,7 @@ METHODS = {
     "list": "list_prepared_transactions",
     "execute": "execute_operation",
     "compensate": "compensate_operation",
+    "forget": "forget_transactions",
 }
 """Maps each request path to the name of the store method."""
 _RESULTS: dict[str, Any] = {"prepare": PrepareResult, "commit": CommitResult, "abort": AbortResult}
@@ -99,6 +100,8 @@ def argument_of(method: str, body: dict[str, Any]) -> tuple[Any, ...]:
         return (str(body["transaction_id"]),)
     if method == "list":
         return ()
+    if method == "forget":
+        return ([(str(it["transaction_id"]), it["operation_ids"]) for it in body["transactions"]],)
     return (OperationRequest(**body),)
 
 
@@ -106,6 +109,8 @@ def answer_body(method: str, answer: Any) -> dict[str, Any]:
     """Encode a response. Raises TypeError if its type belongs to a different method."""
     if method == "list":
         return {"transactions": [str(name) for name in answer]}
+    if method == "forget":
+        return {}
     if method == "abort" and (answer is None or answer is True):
         return {"status": "SUCCESS"}
     if method == "compensate" and is_plain_success(answer):
@@ -127,7 +132,11 @@ def read_answer(method: str, store_name: str, body: dict[str, Any]) -> Any:
     """Decode a response, using the name that the store has in this process."""
     if method == "list":
         return [str(name) for name in body["transactions"]]
-    return _RESULTS.get(method, OperationResult)(**{**body, "store_name": store_name})
+    if method == "forget":
+        return None
+    results = body.pop("_results", None)
+    answer = _RESULTS.get(method, OperationResult)(**{**body, "store_name": store_name})
+    return with_results(answer, results)
 
 
 def key_of(method: str, body: dict[str, Any]) -> str:

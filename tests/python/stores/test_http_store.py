@@ -10,7 +10,7 @@ import os
 import signal
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,7 @@ from unanimity import (
     TransactionAborted,
     http_store,
 )
+from unanimity._coordination.internals import Internals
 from unanimity._stores import FencingToken
 from unanimity._stores.http_app import Refusal
 from unanimity.http_store import HttpStore, store_app
@@ -328,25 +329,65 @@ def test_a_native_store_behind_the_application_does_and_undoes_steps(tmp_path: P
     asyncio.run(work())
 
 
-async def test_a_rejection_names_the_operation_as_the_request_does() -> None:
+@contextlib.asynccontextmanager
+async def service_with(there: Any) -> AsyncIterator[CoordinationService]:
+    """A service that reaches this store over HTTP."""
     import uvicorn
 
-    port, app = free_port(), store_app(MemoryStore("there"), insecure=True)
+    port, app = free_port(), store_app(there, insecure=True)
     server = uvicorn.Server(uvicorn.Config(app, port=port, log_config=None, lifespan="off"))
     serving = asyncio.ensure_future(server.serve())
     await until(lambda: server.started, "the server starts")
     stores = {"here": MemoryStore("here"), "there": HttpStore(f"http://127.0.0.1:{port}")}
     try:
         async with CoordinationService(stores, journal="memory:") as service:
-            for name, more, expected in ("t", {}, "t:2"), ("u", {"operation_id": "u:7"}, "u:7"):
-                with pytest.raises(TransactionAborted, match=f"operation '{expected}'"):
-                    async with service.transaction(coordination_id=name) as tx:
-                        tx.add("here", "put", key="a", value=1)
-                        tx.add("there", "put", key="a", value=1)
-                        tx.add("there", "check", key="b", value=1, **more)
+            yield service
     finally:
         server.should_exit = True
         await serving
+
+
+async def test_a_rejection_names_the_operation_as_the_request_does() -> None:
+    async with service_with(MemoryStore("there")) as service:
+        for name, more, expected in ("t", {}, "t:2"), ("u", {"operation_id": "u:7"}, "u:7"):
+            with pytest.raises(TransactionAborted, match=f"operation '{expected}'"):
+                async with service.transaction(coordination_id=name) as tx:
+                    tx.add("here", "put", key="a", value=1)
+                    tx.add("there", "put", key="a", value=1)
+                    tx.add("there", "check", key="b", value=1, **more)
+
+
+async def test_the_rows_of_a_statement_reach_the_caller(tmp_path: Path) -> None:
+    rows = SqliteStore(tmp_path / "rows.db")
+    async with service_with(rows) as service, service.transaction() as tx:
+        tx.add("here", "put", key="a", value=1)
+        tx.add("there", "execute", statement="CREATE TABLE t (a)")
+        insert = "INSERT INTO t VALUES (?) RETURNING a"
+        ids = [tx.add("there", "execute", statement=insert, parameters=[it]) for it in (7, b"x")]
+    await rows.close()
+    assert {id: it["rows"] for id, it in tx.result.results.items()} == {
+        ids[0]: [{"a": 7}],
+        ids[1]: [{"a": b"x"}],
+    }
+
+
+@pytest.mark.parametrize("kind", ["two_phase_commit", "saga_orchestration"])
+async def test_the_remote_store_forgets_a_removed_coordination(kind: str) -> None:
+    class Forgetful(MemoryStore):
+        async def forget_transactions(self, transaction_ids: list[str]) -> None:
+            forgotten.extend(transaction_ids)
+
+    forgotten: list[str] = []
+    async with service_with(there := Forgetful("there")) as service:
+        for value in (1, 2):
+            put = {"store": "there", "type": "put", "key": "k", "value": value}
+            operations = [put | {"compensation": None}]
+            order = CoordinationRequest("order", CoordinationType(kind), ["there"], operations)
+            assert await service.coordinate_transaction(order)
+            await service.wait_for("order")
+            assert await there.get("k") == value
+            await Internals(service).remove_finished(0)
+    assert forgotten == ["order", "order"]
 
 
 # --- the application ---------------------------------------------------------------------------

@@ -59,6 +59,12 @@ pub(crate) fn vote_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) ->
     }
 }
 
+/// The results that a built-in store has attached to its vote, one for each of its operations.
+pub(crate) fn results_of(answer: &Bound<'_, PyAny>) -> Option<Vec<Value>> {
+    let results = answer.getattr_opt(intern!(answer.py(), "_results")).ok()??;
+    results.try_iter().ok()?.map(|it| to_value(&it.ok()?).ok()).collect()
+}
+
 /// The methods' result classes, used to detect a result of the wrong class.
 static COMMIT_RESULT: Class = Class::new("unanimity._stores", "CommitResult");
 static PARTIAL_COMMIT: Class = Class::new("unanimity._stores", "PartialCommitResult");

@@ -17,7 +17,7 @@ use unanimity::base::reply::{Lost, Reply};
 use unanimity::base::sync::lock;
 use unanimity::consensus::{Proposal, Verdict};
 use unanimity::model::failure::{Explanation, FailureKind};
-use unanimity::model::ids::CoordinationId;
+use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::lock::Fence;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
 use unanimity::model::request::{CoordinationRequest, CoordinationType};
@@ -27,7 +27,7 @@ use unanimity::model::value::Value;
 use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, PrepareCall};
 
 use crate::callbacks::answers::{
-    acknowledgement_of, done_of, ids_of, step_answer_of, verdict_of, vote_of,
+    acknowledgement_of, done_of, ids_of, results_of, step_answer_of, verdict_of, vote_of,
 };
 use crate::callbacks::failures;
 use crate::callbacks::prepare_health::PrepareHealth;
@@ -128,7 +128,8 @@ pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Bound<'_, PyAny>, String>) + Se
 
 /// The reply to a call, by result type.
 pub(crate) enum CallReply {
-    Vote(Reply<Vote>),
+    /// With the request and the store's name.
+    Vote(Reply<Vote>, Arc<CoordinationRequest>, StoreName),
     Acknowledgement(Decision, Reply<Acknowledgement>),
     /// With whether later steps may read the result.
     Step(Work, bool, Reply<StepAnswer>),
@@ -221,7 +222,7 @@ impl Method {
         timeout: Duration,
         reply: CallReply,
     ) {
-        if matches!(reply, CallReply::Vote(_)) {
+        if matches!(reply, CallReply::Vote(..)) {
             self.health.called(timeout);
         }
         let method = Arc::clone(self);
@@ -509,8 +510,17 @@ impl PendingCall {
     pub(crate) fn returned(self, answer: &Bound<'_, PyAny>) -> PyResult<()> {
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
-            CallReply::Vote(reply) => {
+            CallReply::Vote(reply, request, store) => {
                 self.method.health.responded(None);
+                // Positions mean nothing if a wrapper has added or removed operations.
+                if let (Some(results), Some(caller)) = (results_of(answer), &self.attachment)
+                    && results.len() == request.operations_of(&store).count()
+                {
+                    let all = request.operations_of(&store).zip(results);
+                    for (operation, result) in all.filter(|it| it.1 != Value::Null) {
+                        caller.take_result(&operation.id, result);
+                    }
+                }
                 let vote = vote_of(answer, origin);
                 if let (Vote::Abort { reason }, Some(caller)) = (&vote, &self.attachment)
                     && let Some(failure) = &reason.failure
@@ -600,7 +610,7 @@ impl PendingCall {
             }
         }
         match self.reply {
-            CallReply::Vote(reply) => {
+            CallReply::Vote(reply, ..) => {
                 let is_unavailable = passes(&IS_OUTAGE, error) || passes(&IS_TIMEOUT, error);
                 self.method.health.responded(is_unavailable.then(|| message.clone()));
                 reply.send(Vote::Unknown { reason: failures::of_error(error, message) });
@@ -637,7 +647,7 @@ impl CallReply {
     fn is_from_store(&self) -> bool {
         matches!(
             self,
-            Self::Vote(_)
+            Self::Vote(..)
                 | Self::Acknowledgement(..)
                 | Self::Step(..)
                 | Self::Applied(_)

@@ -286,12 +286,12 @@ impl Participant for PythonStore {
             let reason = format!("store '{}' has no prepare_transaction()", self.name);
             return reply.send(Vote::Abort { reason: reason.into() });
         };
-        let request = Arc::clone(&call.request);
+        let (request, store) = (Arc::clone(&call.request), call.store.clone());
         let reply = if self.numbers_operations { with_request_ids(&call, reply) } else { reply };
         let (attachment, timeout) = (call.attachment.clone(), call.timeout);
         let argument = Argument::Prepare(Box::new(call));
         let argument = self.traced(&request.id, observe::Call::Prepare, None, argument);
-        method.call_for(attachment, argument, timeout, CallReply::Vote(reply));
+        method.call_for(attachment, argument, timeout, CallReply::Vote(reply, request, store));
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {

@@ -3,6 +3,7 @@
 //! `store_kinds` builds the stores. A service's engine calls them directly. Invariant: the GIL is
 //! not held while a store is working.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -34,6 +35,16 @@ use crate::threading::bridge::{Bridge, Shared};
 use crate::threading::futures::{none, plain};
 use crate::threading::runtime;
 use crate::values::convert::{from_value, to_value, value_or};
+
+/// The results of the statements of a prepare that no service has made.
+#[derive(Default)]
+struct Returned(Mutex<BTreeMap<String, Value>>);
+
+impl participants::Caller for Returned {
+    fn take_result(&self, operation: &str, result: Value) {
+        lock(&self.0).insert(operation.to_owned(), result);
+    }
+}
 
 /// A built-in store. A method that this kind of store does not support raises an error.
 #[pyclass(frozen)]
@@ -78,12 +89,12 @@ impl NativeStore {
         let fences = fencing_tokens.map_or_else(|| Ok(Vec::new()), |given| fences(py, given))?;
         let request = self.request(py, "two_phase_commit", transaction_id, operations, timeout)?;
         let name = StoreName::new(&self.name).map_err(|error| errors::invalid(py, error))?;
-        let timeout = request.timeout;
+        let (request, returned) = (Arc::new(request), Arc::new(Returned::default()));
         let call = PrepareCall {
-            request: Arc::new(request),
+            request: Arc::clone(&request),
             store: name,
-            timeout,
-            attachment: None,
+            timeout: request.timeout,
+            attachment: Some(Arc::clone(&returned) as _),
             fences: fences.into(),
             attempt: None,
         };
@@ -100,7 +111,18 @@ impl NativeStore {
                 Vote::Unknown { reason } => ("UNKNOWN", Some(reason.split_outage())),
             };
             let (reason, facts) = reason.map(|(text, it)| (text, facts_of(it))).unzip();
-            bridge.complete(future, Box::new(move |py| plain(py, (vote, reason, facts))));
+            let mut found = std::mem::take(&mut *lock(&returned.0));
+            let results = (!found.is_empty()).then(|| {
+                let all = request.operations.iter().map(|it| found.remove(it.id.as_str()));
+                Value::List(all.map(Option::unwrap_or_default).collect())
+            });
+            bridge.complete(
+                future,
+                Box::new(move |py| {
+                    let results = results.map(|it| from_value(py, &it)).transpose()?;
+                    plain(py, (vote, reason, facts, results))
+                }),
+            );
         });
         py.detach(|| self.store.prepare(call, reply));
         Ok(())
@@ -150,7 +172,16 @@ impl NativeStore {
         let request = Arc::new(request);
         let work = if undo { Work::Compensate } else { Work::Execute };
         let (context, attachment) = (StepResults::default(), None);
-        let call = ExecuteCall { request, step: 0, work, attempt: 1, context, timeout, attachment };
+        let call = ExecuteCall {
+            request,
+            step: 0,
+            work,
+            attempt: 1,
+            context,
+            timeout,
+            attachment,
+            lost_result: None,
+        };
         let bridge = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |answer: StepAnswer| complete_step(&bridge, future, answer));
         py.detach(|| self.store.execute(call, reply));
