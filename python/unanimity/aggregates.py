@@ -186,6 +186,13 @@ def event(event_type: str) -> Callable[[_Method], _Method]:
     return decorate
 
 
+def _has_unstored_arguments(kind: type[object]) -> bool:
+    """Whether a class has an undecorated `__init__` with parameters."""
+    create = kind.__init__
+    is_plain = inspect.isfunction(create) and not hasattr(create, _EFFECT)
+    return is_plain and len(signature_of(create).parameters) > 1
+
+
 def _is_in_constructor(aggregate: object) -> bool:
     """Whether an undecorated `__init__` of this object is running."""
     if hasattr(type(aggregate).__init__, _EFFECT):
@@ -498,7 +505,7 @@ class Aggregates(Generic[_Aggregate]):
         Raises:
             TransactionAborted: Events are already stored under this id.
             InvalidUse: The object would be loaded with other values than it has, because its
-                `__init__` calls `@event` methods but has no `@event` itself.
+                `__init__` has parameters or calls `@event` methods, but has no `@event` itself.
         """
         _check_writable(aggregate)
         changes = _changes_of(aggregate)
@@ -506,7 +513,8 @@ class Aggregates(Generic[_Aggregate]):
             raise InvalidUse(f"the aggregate already belongs to the stream {changes.stream!r}")
         if not changes.events:
             raise InvalidUse("the aggregate has no events; call one of its @event methods first")
-        if changes.has_constructor_events and changes.version == 0:
+        may_differ = changes.has_constructor_events or _has_unstored_arguments(type(aggregate))
+        if may_differ and changes.version == 0:
             self._of_class(type(aggregate))._check_loads_equal(stream_id, aggregate)
         changes.stream = stream_id
         changes.class_name = _name_of(type(aggregate))
@@ -518,7 +526,7 @@ class Aggregates(Generic[_Aggregate]):
             raise
 
     def _check_loads_equal(self, stream_id: str, aggregate: _Aggregate) -> None:
-        """A load has to guess which events the constructor has triggered, so try that now."""
+        """A load lacks the constructor's arguments, and has to guess its events, so try it now."""
         now, kind = datetime.now(timezone.utc), self._kind.__name__
         events = [
             Event(stream_id, version, event_type, data, {}, 0, now)

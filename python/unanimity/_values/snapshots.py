@@ -41,8 +41,8 @@ def read_attributes(record: Any) -> dict[str, Any] | None:
 def differing_attributes(saved: dict[str, Any], load: Callable[[], dict[str, Any]]) -> list[str]:
     """Return the names that `load` gives other values.
 
-    Skips what is not state: a value that cannot be recorded, one other than a date that differs
-    between two loads, or one that may be an injected collaborator, which is None after the load.
+    Skips what is not state: a value that cannot be recorded, or one that may be an injected
+    collaborator, which is None after the load.
     """
 
     def is_state(name: str, loaded: Any) -> bool:
@@ -50,10 +50,7 @@ def differing_attributes(saved: dict[str, Any], load: Callable[[], dict[str, Any
 
     first = _records({name: it for name, it in load().items() if is_state(name, it)})
     own = _records({name: it for name, it in saved.items() if name in first})
-    names = [it for it in own if not is_same(own[it], first[it])]
-    second = _records(load()) if names else {}
-    stable = {it for it in names if it in second and is_same(first[it], second[it])}
-    return [it for it in names if it in stable or isinstance(saved[it], date)]
+    return [it for it in own if not is_same(own[it], first[it])]
 
 
 def _records(attributes: dict[str, Any]) -> dict[str, Any]:

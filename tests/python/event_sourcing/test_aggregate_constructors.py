@@ -1,9 +1,9 @@
 """Constructors whose events depend on their arguments load at least as well as in 0.3.0."""
 
-import itertools
 import random
 import threading
 from datetime import date, datetime
+from uuid import uuid4
 
 import pytest
 
@@ -160,11 +160,9 @@ async def test_what_loaded_correctly_in_0_3_0_still_does():
 
 
 class Ticket(Order):
-    numbers = itertools.count()
-
     def __init__(self, is_urgent=False, mailer=None, due=date(2030, 1, 1)):
         self.tags, self.status = set(), "draft"
-        self.mailer, self.lock, self.number = mailer, threading.Lock(), next(self.numbers)
+        self.mailer, self.lock = mailer, threading.Lock()
         self.dates = {"due": due}
         if is_urgent:
             self.tag("urgent")
@@ -189,13 +187,27 @@ async def test_an_aggregate_that_would_load_differently_is_not_added(kind, name)
         assert await service.read_stream("one") == []
 
 
-async def test_collaborators_and_generated_values_are_ignored_but_times_are_not(caplog):
+async def test_collaborators_are_ignored_but_times_are_not(caplog):
     async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
         tickets = Aggregates(service, Ticket, "audit")
         await tickets.add("one", Ticket(mailer="smtp"))
         assert not caplog.records
         with pytest.raises(InvalidUse, match="another value in 'dates'"):
             await tickets.add("two", Ticket(due=date(2031, 1, 1)))
+
+
+@pytest.mark.parametrize("opens", [False, True])
+async def test_an_argument_whose_default_is_generated_is_not_lost(opens):
+    class Loan(Order):
+        def __init__(self, id=None):
+            self.id = id or uuid4()
+            if opens:
+                self.open()
+
+    async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
+        (loan := Loan(uuid4())).rename("car")
+        with pytest.raises(InvalidUse, match="another value in 'id'"):
+            await Aggregates(service, Loan, "audit").add("one", loan)
 
 
 async def test_a_date_whose_default_is_the_current_time_is_compared():
