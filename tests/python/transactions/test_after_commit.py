@@ -144,6 +144,7 @@ async def test_what_could_fail_later_is_refused_first(shop, stack):
         (request_of("d", row(1), drop(1) | {"store": "nowhere"}), "nowhere"),
         (request_of("e", row(1) | {"after_commit": "yes"}), "after_commit"),
         (request_of("f", row(1) | {"after_commit": True}, kind=saga), "after_commit"),
+        (request_of("g", row(1), drop(1) | {"type": "check"}), "a check cannot stop"),
     ]:
         result = await service.coordinate_transaction(request)
         assert result.outcome is Outcome.REFUSED and word in result.error_message

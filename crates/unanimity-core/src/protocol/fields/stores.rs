@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use crate::model::ids::StoreName;
 use crate::model::operation::{Invalid, Operation};
 use crate::model::request::CoordinationType;
+use crate::model::request::after_commit::{AFTER_COMMIT, is_after_commit};
 use crate::model::value::Value;
 
 use super::{Field, Treatment, entries_of, is_inert, nearest, rejection, treatment};
@@ -36,6 +37,11 @@ impl StoreFields {
         kind: CoordinationType,
         operation: &Operation,
     ) -> Result<(), Invalid> {
+        if self.is_built_in && operation.kind == "check" && is_after_commit(&operation.body) {
+            let problem = "but a check cannot stop a transaction that has committed; remove the \
+                field, or the check";
+            return Err(rejection(operation, AFTER_COMMIT, problem));
+        }
         let is_reserved = |it| it == Field::Metadata || treatment(it, kind) != Treatment::Passed;
         self.check_body(operation, &operation.body, "", is_reserved)?;
         match operation.body.get("compensation").filter(|_| kind.is_saga()) {
