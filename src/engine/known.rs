@@ -29,7 +29,7 @@ pub fn register(ports: &mut Ports) -> Result<(), JournalError> {
     let (journal, options) = (&*ports.journal, &mut ports.options);
     let (noted, own) = (has_consensus(journal)?, ports.consensus.is_some());
     if options.is_command {
-        options.lacks_consensus = noted == Some(true) && !own;
+        options.lacks_consensus = noted != Some(false) && !own;
         return Ok(());
     }
     if noted.is_none_or(|noted| own && !noted) {

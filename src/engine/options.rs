@@ -56,7 +56,7 @@ pub struct Options {
     pub is_retention_configured: bool,
     /// Whether a command runs this service. Its settings and stores are not the application's.
     pub is_command: bool,
-    /// Whether the journal's coordinations have a consensus service that this command lacks.
+    /// Whether the journal's coordinations may have a consensus service that this command lacks.
     pub lacks_consensus: bool,
     /// Since when the fields of requests are checked. Runs that started earlier are exempt.
     pub checks_fields_since: Option<Timestamp>,

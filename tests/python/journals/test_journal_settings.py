@@ -118,8 +118,11 @@ class Consensus:
         return self.decisions.get(coordination_id)
 
 
-@pytest.mark.parametrize("kind", ["two_phase_commit", "saga_orchestration"])
-async def test_no_command_overrules_the_consensus_service(journal, tmp_path, kind):
+@pytest.mark.parametrize(
+    ("kind", "is_noted"),
+    [("two_phase_commit", True), ("saga_orchestration", True), ("two_phase_commit", False)],
+)
+async def test_no_command_overrules_the_consensus_service(journal, tmp_path, kind, is_noted):
     def service():
         stores = {name: FileStore(tmp_path / name) for name in "ab"}
         return CoordinationService(stores, consensus, journal=journal)
@@ -133,6 +136,9 @@ async def test_no_command_overrules_the_consensus_service(journal, tmp_path, kin
     await until(lambda: consensus.decisions)
     await first.close(0)
     await asyncio.gather(caller, return_exceptions=True)
+    if not is_noted:
+        # As in a journal that only version 0.5.0 has used.
+        execute(journal, "DELETE FROM journal_meta WHERE key LIKE '%known consensus'")
     for words in (["abort", "order"], ["resolve", "order", "abort"]):
         done = await command(*words, "--reason", "stuck", "--journal", journal)
         assert done.returncode, done.stdout
