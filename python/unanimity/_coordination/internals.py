@@ -16,6 +16,7 @@ from .._base.formatting import command
 from .._base.journal_address import shown_journal
 from .._engine import Coordinator, Runs, Waits
 from .._exceptions import ServiceClosed
+from .._observe.actions import Fields
 from .._observe.alerting import LogAlerting
 
 if TYPE_CHECKING:
@@ -270,11 +271,9 @@ class Internals:
         """Retry parked steps, each identified by its operation id and coordination id."""
         return await self._service._redrive_steps(steps, reason)
 
-    async def record_action(
-        self, id: str | None, did: str, why: str | None, who: str | None = None
-    ) -> None:
-        """Record an operator's action in the journal."""
-        await self._service._record_action(id, did, why, who)
+    async def record_action(self, action: Fields | None, replaced: str | None = None) -> str | None:
+        """Record an operator's action in place of another record, and return its key."""
+        return await self._service._record_action(action, replaced)
 
     async def remove_finished(self, age_seconds: float, batch: int = 500) -> int:
         """Remove coordinations that finished over `age_seconds` ago from stores and journal.

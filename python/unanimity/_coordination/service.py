@@ -34,16 +34,16 @@ from .._base.batches import batches
 from .._base.formatting import enum_value
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, is_postgres_journal
-from .._base.log import logger
 from .._base.timeouts import with_timeout
 from .._config import CoordinationConfig, as_config, settings_of
 from .._engine import Coordinator, Runs, Streams
 from .._exceptions import (
     InvalidRequest,
     InvalidUse,
+    JournalError,
     ServiceClosed,
-    UnanimityError,
 )
+from .._observe.actions import Action, Fields, recorded_async
 from .._observe.alert_watch import AlertWatch, Watched
 from .._observe.alerting import LogAlerting
 from .._observe.collector_calls import CollectorCalls
@@ -53,7 +53,7 @@ from .._runtime.affinity import LoopBound
 from .._runtime.attempt import CURRENT, AttemptGroup, is_in_projection
 from .._runtime.blocking import async_of
 from .._runtime.bridge import bridge_for_running_loop
-from .._runtime.cleanup import run_later, run_to_completion
+from .._runtime.cleanup import run_later
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
 from .._stores import IStorageStore
@@ -134,8 +134,8 @@ _Answer = TypeVar("_Answer")
 _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
-_RECORD_ACTION_SECONDS = 2.0
 _REDRIVE_BATCH_SIZE = 256
+_RECORD_ACTION_SECONDS = 5.0
 _DRAIN_SECONDS_MAX = 365 * 86_400
 _ENGINE_PARTS: dict[object, Any] = {Runs: Coordinator.runs, Streams: Coordinator.streams}
 
@@ -1040,34 +1040,35 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         checked_text(reason, "reason")
         if outcome not in ("commit", "abort", "retry"):
             raise InvalidRequest(f'outcome must be "commit", "abort" or "retry", got {outcome!r}')
-        did, why = "retried" if outcome == "retry" else f"resolved: {outcome}", reason
-        if outcome == "retry":
-            from .redelivery import deliver_again
+        did = "retried" if outcome == "retry" else f"resolved: {outcome}"
+        async with recorded_async(self._record_action, Action(coordination_id, did, reason)):
+            if outcome == "retry":
+                from .redelivery import deliver_again
 
-            outcome, asked = await deliver_again(self, coordination_id)
-            reason = f"{asked} applied the decision on retry: {reason}"
-        elif outcome == "commit" and coordination_id not in (await self._ready()).active():
-            from .redelivery import check_held_here
+                outcome, asked = await deliver_again(self, coordination_id)
+                reason = f"{asked} applied the decision on retry: {reason}"
+            elif outcome == "commit" and coordination_id not in (await self._ready()).active():
+                from .redelivery import check_held_here
 
-            await check_held_here(self, coordination_id)
-        for store in self.stores.values():
-            # A `StagedStore` applies or discards the changes that it rejected after the decision.
-            if (settle := getattr(store, "settle_held", None)) is not None:
-                await settle(coordination_id, outcome)
-        result = await self._call_coordinator(Coordinator.resolve, coordination_id, outcome, reason)
-        await self._record_action(coordination_id, did, why)
-        return result
+                await check_held_here(self, coordination_id)
+            for store in self.stores.values():
+                # A `StagedStore` applies or discards what it has rejected after the decision.
+                if (settle := getattr(store, "settle_held", None)) is not None:
+                    await settle(coordination_id, outcome)
+            return await self._call_coordinator(
+                Coordinator.resolve, coordination_id, outcome, reason
+            )
 
-    async def _record_action(
-        self, id: str | None, did: str, why: str | None, who: str | None = None
-    ) -> None:
-        """Record an operator's action, which has taken effect even if this fails."""
-        action = id, did, why or "", who or ""
+    async def _record_action(self, action: Fields | None, replaced: str | None) -> str | None:
+        """Record an operator's action in place of another record, and return its key."""
+        await self._ready()
+        recorded = self._call_coordinator(Coordinator.record_action, action, replaced)
         try:
-            recorded = self._call_coordinator(Coordinator.record_action, action)
-            await with_timeout(recorded, _RECORD_ACTION_SECONDS)
-        except (UnanimityError, asyncio.TimeoutError) as error:
-            logger("unanimity").warning("the journal may lack an operator's action: %r", error)
+            return await with_timeout(recorded, _RECORD_ACTION_SECONDS)
+        except asyncio.TimeoutError:
+            raise JournalError(
+                f"the journal did not record the action within {_RECORD_ACTION_SECONDS:g} s"
+            ) from None
 
     async def dead_letters(self) -> list[DeadLetter]:
         """List the parked steps: those that have used up their retries and wait for an operator.
@@ -1140,19 +1141,19 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         self, steps: Iterable[tuple[str, str | None]], reason: str | None
     ) -> int:
         """Retry steps in order, each identified by its operation id and coordination id."""
+        from .._observe.history.operators import retry_action
+
         redrive, retried = partial(Coordinator.redrive, reason=reason), 0
-        listed = list(steps)
-        try:
+        if not (listed := list(steps)):
+            return 0
+        action = Action(*retry_action(listed, len(listed)), reason)
+        async with recorded_async(self._record_action, action):
             for some in batches(listed, _REDRIVE_BATCH_SIZE):
                 await self._ready()
                 calls: list[Any] = [self._call_coordinator(redrive, *step) for step in some]
                 retried += sum(await asyncio.gather(*calls))
-        finally:
-            if retried:
-                from .._observe.history.operators import retry_action
-
-                await run_to_completion(self._record_action(*retry_action(listed, retried), reason))
-        return retried
+            action.did = retry_action(listed, retried)[1]
+            return action.returned(retried)
 
     # ---- inspection ----------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from .._base.times import utc_time
 from .._base.workflow_names import call_in
 from .._engine import RunHistory
 from .._exceptions import InvalidRequest
+from .._observe.actions import Action, recorded
 from .._operate.control.losses import read_losses
 from .._operate.control.offline_actions import OfflineActions
 from .._views.text import text_table
@@ -54,13 +55,14 @@ def _resolve(reader: JournalReader, commits: list[str], aborts: list[str]) -> No
         raise UsageError(f"both --commit and --abort name {plain(min(both))}")
     for id in (*commits, *aborts):
         is_commit = id in commits
-        if not (reader.resolve_held(id, is_commit) or (is_commit and _continue(reader, id))):
-            raise InvalidRequest(
-                f"no transaction {id!r} is waiting for a decision",
-                hint=f"run `{command('reconcile')}` to list those that are",
-            )
         did = f"reconciled: {'commit' if is_commit else 'abort'}"
-        OfflineActions(reader).record(id, did, signed_reason("the journal has lost its records"))
+        why = signed_reason("the journal has lost its records")
+        with recorded(reader.record_action, Action(id, did, why)):
+            if not (reader.resolve_held(id, is_commit) or (is_commit and _continue(reader, id))):
+                raise InvalidRequest(
+                    f"no transaction {id!r} is waiting for a decision",
+                    hint=f"run `{command('reconcile')}` to list those that are",
+                )
 
 
 def _continue(reader: JournalReader, id: str) -> bool:

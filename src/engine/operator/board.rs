@@ -4,7 +4,7 @@
 //! pending. A flood of refusals costs bounded memory, and a bounded rate of writes.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -15,7 +15,7 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::notices::{NoticeRange, Notices, OperatorAction, Topic, encode};
 use crate::journal::search::Search;
-use crate::journal::unstarted::{self, Listing, Unstarted};
+use crate::journal::unstarted::{self, Listing, Unstarted, screen};
 use crate::journal::{HistoryFilter, Journal, JournalError, NoteChange, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Outcome, OutcomeKind, TransactionState};
@@ -45,6 +45,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 const WATCH_COST: Duration = Duration::from_micros(10);
 /// The number of waiting requests that one search adds.
 const WAITING_BATCH: usize = 50;
+/// A journal that does not respond within this time does not get the last notices.
+const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 /// The notices that have not been written yet.
 #[derive(Default)]
@@ -94,7 +96,8 @@ impl Board {
 
     /// Writes what has been [`Self::set`], and a batch of refusals. After an error, they stay
     /// pending.
-    pub(super) async fn write(&self, port: &dyn Notices) -> Result<(), JournalError> {
+    pub(super) async fn write(&self, journal: &dyn Journal) -> Result<(), JournalError> {
+        let Some(port) = journal.notices() else { return Ok(()) };
         let _writing = self.writing.lock().await;
         let change = {
             let mut pending = lock(&self.pending);
@@ -105,7 +108,10 @@ impl Board {
         if change.is_empty() {
             return Ok(());
         }
-        let written = answer_of(|reply| port.post_notices(change.clone(), reply)).await;
+        let written = match answer_of(|reply| screen(journal, change.clone(), reply)).await {
+            Ok(screened) => answer_of(|reply| port.post_notices(screened, reply)).await,
+            Err(error) => Err(error),
+        };
         if written.is_err() {
             let puts = change.put.into_iter().map(|(key, value)| (key, Some(value)));
             let mut pending = lock(&self.pending);
@@ -118,21 +124,25 @@ impl Board {
 
     /// Writes all notices that are pending now.
     async fn flush(&self, journal: &dyn Journal) -> Result<(), JournalError> {
-        let Some(port) = journal.notices() else { return Ok(()) };
         let refusals = lock(&self.pending).refusals.len();
         for _ in 0..=refusals.div_ceil(BATCH) {
-            self.write(port).await?;
+            self.write(journal).await?;
         }
         Ok(())
     }
 
-    /// Queues the last write of a journal that is about to close.
+    /// Queues the last write of a journal that is about to close. This call blocks.
     pub(crate) fn close(&self, journal: &dyn Journal) {
         let mut pending = lock(&self.pending);
         let waiting = std::mem::take(&mut pending.waiting);
         pending.changes.extend(waiting.into_values().map(|key| (key, None)));
-        if let Some(port) = journal.notices().filter(|_| !pending.is_empty()) {
-            port.post_notices(pending.take(usize::MAX), Reply::new(drop));
+        let change = pending.take(usize::MAX);
+        drop(pending);
+        let Some(port) = journal.notices().filter(|_| !change.is_empty()) else { return };
+        let (sender, screened) = mpsc::channel();
+        screen(journal, change, Reply::new(move |it| drop(sender.send(it))));
+        if let Ok(Ok(change)) = screened.recv_timeout(CLOSE_WAIT) {
+            port.post_notices(change, Reply::new(drop));
         }
     }
 }
@@ -187,7 +197,7 @@ impl Core {
                 self.board.set(&key, None);
             }
         }
-        self.board.write(port).await
+        self.board.write(&*self.ports.journal).await
     }
 
     /// Updates the notices of waiting requests, and writes all that are pending.
@@ -206,7 +216,7 @@ impl Core {
 async fn write_all(this: Weak<Core>) {
     while let Some(core) = Core::running(&this) {
         let Some(port) = core.ports.journal.notices() else { return };
-        let mut written = core.board.write(port).await;
+        let mut written = core.board.write(&*core.ports.journal).await;
         if written.is_ok() && lock(&core.board.pending).untrimmed >= TRIM_EVERY {
             lock(&core.board.pending).untrimmed = 0;
             written = core.trim_notices(port).await;
@@ -297,15 +307,20 @@ fn waiting_notice(core: &Core, entry: &Entry) -> (String, Unstarted) {
     Unstarted::of(request, owner, (entry.machine.began_at(), None), outcome)
 }
 
-/// Durably records what an operator has done.
+/// Durably records what an operator does, in place of an earlier record. Returns the new key.
 pub async fn record_action(
     journal: &dyn Journal,
-    action: OperatorAction,
-) -> Result<(), JournalError> {
-    let Some(port) = journal.notices() else { return Ok(()) };
-    let value = encode(&action);
-    let put = vec![(Topic::Action.key(action.at, &value), value)];
-    answer_of(|reply| port.post_notices(NoteChange { put, delete: Vec::new() }, reply)).await
+    action: Option<OperatorAction>,
+    replaced: Option<String>,
+) -> Result<Option<String>, JournalError> {
+    let Some(port) = journal.notices() else { return Ok(None) };
+    let put = action.map(|action| {
+        let value = encode(&action);
+        (Topic::Action.key(action.at, &value), value)
+    });
+    let key = put.as_ref().map(|it| it.0.clone());
+    let change = NoteChange { put: Vec::from_iter(put), delete: Vec::from_iter(replaced) };
+    answer_of(|reply| port.post_notices(change, reply)).await.map(|()| key)
 }
 
 /// Reads the latest actions of operators, newest first.
@@ -332,8 +347,15 @@ impl Coordinator {
     }
 
     /// See [`record_action`].
-    pub fn record_action(&self, action: OperatorAction, reply: EngineReply<()>) {
-        self.with_notices(reply, |journal| async move { record_action(&*journal, action).await });
+    pub fn record_action(
+        &self,
+        action: Option<OperatorAction>,
+        replaced: Option<String>,
+        reply: EngineReply<Option<String>>,
+    ) {
+        self.with_notices(reply, |journal| async move {
+            record_action(&*journal, action, replaced).await
+        });
     }
 
     /// See [`actions`].

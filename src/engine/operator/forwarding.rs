@@ -72,7 +72,7 @@ impl Sent {
             response = self.poll(journal, board, port).await;
             board.set(&self.key(), None);
             // After an error, the command expires.
-            drop(board.write(port).await);
+            drop(board.write(journal).await);
         }
         let reason = match response? {
             Some(Response::Done(has_effect)) => return Ok(has_effect),
@@ -103,7 +103,7 @@ impl Sent {
         board: &Board,
         port: &dyn Notices,
     ) -> Result<Option<Response>, JournalError> {
-        board.write(port).await?;
+        board.write(journal).await?;
         let (began, mut if_untaken) = (Instant::now(), None);
         for round in 1.. {
             sleep(POLL_INTERVAL).await;
@@ -184,7 +184,7 @@ impl Core {
         for (key, command) in &own {
             self.respond(key, command, Response::Taken);
         }
-        self.board.write(port).await?;
+        self.board.write(&*self.ports.journal).await?;
         for (key, command) in own.into_iter().rev() {
             let core = Arc::clone(self);
             self.ports.runtime.spawn_boxed(async move {

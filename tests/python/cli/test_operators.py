@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,8 @@ import pytest
 
 from ledger import Ledger, request
 from test_control import in_words, parked, told
-from unanimity import CommitResult, CoordinationService
+from unanimity import CommitResult, CoordinationService, JournalError
+from unanimity._engine import Coordinator
 from unanimity._observe.history.operators import Intervention, interventions_in, signed, unsigned
 
 __all__ = ["in_words", "told"]
@@ -100,3 +103,27 @@ def test_a_parked_step_that_a_program_repeats_has_no_name(tmp_path: Path) -> Non
             assert interventions_in(record) == [Intervention(None, "", did, "the bank has opened")]
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("failing_write", [1, 2])
+async def test_no_action_takes_effect_without_a_record(
+    tmp_path: Path, monkeypatch: Any, failing_write: int
+) -> None:
+    async with parked(tmp_path / "journal.db") as (service, _):
+        write, numbers = service._record_action, count(1)
+
+        async def unreliable(*arguments: Any) -> Any:
+            if next(numbers) == failing_write:
+                raise JournalError("the disk is full")
+            return await write(*arguments)
+
+        assert not await service.redrive("no such step")
+        monkeypatch.setattr(service, "_record_action", unreliable)
+        with suppress(JournalError):
+            await service.resolve("trip", "commit", "by hand")
+        actions = [it["did"] for it in await service._call_coordinator(Coordinator.actions, 9)]
+        if failing_write == 1:
+            assert not actions and await service.dead_letters()
+        else:
+            assert actions == ["resolved: commit (unconfirmed)"]
+            assert await service.wait_for("trip")

@@ -97,6 +97,33 @@ async def test_an_erased_request_is_rejected_and_another_takes_its_id(request, t
         assert len(await rows.fetch("SELECT * FROM paid")) == 3
 
 
+@pytest.mark.parametrize("reopens", [False, True])
+async def test_an_erased_repeat_that_gets_a_lock_timeout_leaves_nothing(tmp_path, reopens):
+    def service():
+        return CoordinationService({"rows": MemoryStore()}, journal=tmp_path / "j.db")
+
+    def pay(id):
+        put = {"store": "rows", "type": "put", "key": "paid", "value": 1}
+        kind, metadata = CoordinationType.TWO_PHASE_COMMIT, {"to": id.partition("-")[2]}
+        return first.coordinate_transaction(
+            CoordinationRequest(id, kind, ["rows"], [put], 60 if is_new else 0.1, metadata=metadata)
+        )
+
+    async with service() as first:
+        is_new = True
+        assert await pay("pay-ann")
+        await first.erase("ann", {}, checked=["store/rows"])
+        is_new = False
+        async with first._manager().lock("rows/paid", "shared", "reader"):
+            for id in ("pay-bob", "pay-ann"):
+                assert "lock" in (await pay(id)).code
+        listed = [] if reopens else await first.history()
+    async with service() as second:
+        listed = listed or await second.history()
+    refused = {it.coordination_id: it.metadata for it in listed if not it.has_begun}
+    assert refused == {"pay-bob": {"to": "bob"}, "(erased)": {}}
+
+
 @pytest.mark.parametrize(
     "journal",
     ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))],

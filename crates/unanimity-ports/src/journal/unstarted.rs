@@ -5,12 +5,15 @@
 //! has nothing of the request but its type and its stores.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::notices::{NoticeRange, Notices, Topic, decode, suffix_of};
-use super::{HistoryFilter, Journal, JournalError, OwnerState, StoredCoordination};
+use super::notices::{NoticeRange, Notices, Topic, decode, encode, suffix_of};
+use super::{
+    HistoryFilter, Journal, JournalError, JournalReply, NoteChange, OwnerState, StoredCoordination,
+};
 use crate::base::clock::now;
 use crate::base::reply::answer_of;
 use crate::model::ids::{CoordinationId, InstanceId};
@@ -39,6 +42,9 @@ pub struct Unstarted {
     /// `None` while it is waiting.
     ended_at: Option<Timestamp>,
     outcome: Outcome,
+    /// The ids of the tombstones that [`screen`] looks up. They are never written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tombstones: Vec<CoordinationId>,
 }
 
 impl Unstarted {
@@ -49,30 +55,33 @@ impl Unstarted {
         (began_at, ended_at): (Timestamp, Option<Timestamp>),
         mut outcome: Outcome,
     ) -> (String, Self) {
-        let mut kept = CoordinationRequest {
+        let kept = Arc::new(CoordinationRequest {
             id: request.id.clone(),
             stores: request.stores.clone(),
-            operations: Vec::new(),
-            metadata: Value::Map(Vec::new()),
+            operations: request.operations.iter().take(OPERATIONS_MAX).map(target).collect(),
+            metadata: smallest_entries(&request.metadata),
             root: None,
             ..*request
-        };
-        if outcome.code.as_deref() == Some(ERASED_CODE) {
-            kept.id = CoordinationId::new(ERASED_ID).expect("the placeholder is a valid id");
-            let message = "the request has already finished, and was erased with a person's data";
-            outcome.message = Some(message.to_owned());
-        } else {
-            kept.operations = request.operations.iter().take(OPERATIONS_MAX).map(target).collect();
-            kept.metadata = smallest_entries(&request.metadata);
-        }
+        });
         if let Some(message) = outcome.message.as_mut().filter(|it| it.len() > MESSAGE_BYTES_MAX) {
             let end = (0..=MESSAGE_BYTES_MAX).rfind(|at| message.is_char_boundary(*at));
             message.replace_range(end.unwrap_or_default().., "…");
         }
         let topic = if ended_at.is_some() { Topic::Refused } else { Topic::Waiting };
-        let (request_id, request) = (request.id.as_str(), Arc::new(kept));
-        let notice = Self { request, owner: owner.clone(), began_at, ended_at, outcome };
-        (topic.key(began_at, request_id), notice)
+        let (owner, tombstones) = (owner.clone(), request.tombstone_ids(began_at).collect());
+        let mut notice = Self { request: kept, owner, began_at, ended_at, outcome, tombstones };
+        if notice.outcome.code.as_deref() == Some(ERASED_CODE) {
+            notice.erase();
+        }
+        (topic.key(began_at, request.id.as_str()), notice)
+    }
+
+    fn erase(&mut self) {
+        let kept = Arc::make_mut(&mut self.request);
+        kept.id = CoordinationId::new(ERASED_ID).expect("the placeholder is a valid id");
+        (kept.operations, kept.metadata) = (Vec::new(), Value::Map(Vec::new()));
+        let message = "the request has already finished, and was erased with a person's data";
+        (self.outcome.message, self.outcome.failure) = (Some(message.to_owned()), None);
     }
 
     pub(super) fn stored(self) -> StoredCoordination {
@@ -93,6 +102,29 @@ impl Unstarted {
             run: None,
         }
     }
+}
+
+/// Prepares notices for their write. A repeat of an erased request may have been refused, or may be
+/// waiting, before the journal has seen it.
+pub fn screen(journal: &dyn Journal, mut change: NoteChange, reply: JournalReply<NoteChange>) {
+    let texts = change.put.iter().enumerate();
+    let notices: Vec<(usize, Unstarted)> =
+        texts.filter_map(|(at, (_, text))| Some((at, decode(text)?))).collect();
+    let ids: Vec<CoordinationId> = notices.iter().flat_map(|it| it.1.tombstones.clone()).collect();
+    if ids.is_empty() {
+        return reply.send(Ok(change));
+    }
+    let apply = move |unknown: Result<Vec<CoordinationId>, JournalError>| {
+        let unknown: BTreeSet<CoordinationId> = unknown?.into_iter().collect();
+        for (at, mut notice) in notices {
+            if std::mem::take(&mut notice.tombstones).iter().any(|it| !unknown.contains(it)) {
+                notice.erase();
+            }
+            change.put[at].1 = encode(&notice);
+        }
+        Ok(change)
+    };
+    journal.find_unknown(ids, reply.from_answer(apply));
 }
 
 /// An operation's outline, with what it acts on.

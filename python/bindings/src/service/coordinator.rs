@@ -618,15 +618,17 @@ impl Coordinator {
         })
     }
 
-    /// Durably records an operator's action.
+    /// Durably records an operator's action in place of another record, and returns its key.
     fn record_action(
         &self,
         py: Python<'_>,
-        action: (Option<String>, String, String, String),
+        action: Option<(Option<String>, String, String, String)>,
+        replaced: Option<String>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let action = records::action_of(action);
-        self.engine.ask(py, future, none, |engine, reply| engine.record_action(action, reply))
+        let action = action.map(records::action_of);
+        self.engine
+            .ask(py, future, plain, |engine, reply| engine.record_action(action, replaced, reply))
     }
 
     /// Reads the latest actions of operators.

@@ -160,14 +160,17 @@ impl JournalReader {
         list_of(py, &found, records::stored)
     }
 
-    /// Durably records an operator's action.
+    /// Durably records an operator's action in place of another record, and returns its key.
     fn record_action(
         &self,
         py: Python<'_>,
-        action: (Option<String>, String, String, String),
-    ) -> PyResult<()> {
-        let (journal, action) = (self.for_change(py)?, records::action_of(action));
-        errors::detached(py, || offline::block_on(board::record_action(&**journal, action)))
+        action: Option<(Option<String>, String, String, String)>,
+        replaced: Option<String>,
+    ) -> PyResult<Option<String>> {
+        let (journal, action) = (self.for_change(py)?, action.map(records::action_of));
+        errors::detached(py, || {
+            offline::block_on(board::record_action(&**journal, action, replaced))
+        })
     }
 
     /// Reads the latest actions of operators.

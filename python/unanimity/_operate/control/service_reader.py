@@ -25,6 +25,7 @@ from ..._coordination.adapters import is_built_in_manager
 from ..._coordination.internals import Internals
 from ..._engine import Coordinator, Runs, Streams
 from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityError
+from ..._observe.actions import Action, Fields, recorded
 from ..._observe.health import PROBE_SECONDS, TITLES, alerts_of, describe, name_of
 from ..._observe.history.operators import message_action
 from ..._workflows.client.step_records import describe_or_step
@@ -155,9 +156,8 @@ class ServiceReader:
         """Send a message to a workflow run. Returns False if the run has finished."""
         why = value if topic in (_engine.CANCEL_TOPIC, _engine.RETRY_TOPIC) else None
         _log(f"send the message '{topic}' to {run_id} with the id {id}", why)
-        if is_sent := self._call_coordinator(Runs.send, run_id, id, topic, value):
-            self._record_action(*message_action(run_id, topic, value, id))
-        return is_sent
+        with recorded(self._record, Action(*message_action(run_id, topic, value, id))) as action:
+            return action.returned(self._call_coordinator(Runs.send, run_id, id, topic, value))
 
     def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
         """Pause or resume a schedule, or run it now and return the id of the run."""
@@ -165,17 +165,18 @@ class ServiceReader:
         from .workflow_actions import schedule_action
 
         schedule = Schedule(cast("Any", Internals(self.service()).required_workflows()), id)
-        run_id = self._run_on_loop(lambda _: change(schedule, command))
-        self._record_action(None, schedule_action(id, command), reason, by)
+        with recorded(self._record, Action(None, schedule_action(id, command), reason, by)):
+            run_id = self._run_on_loop(lambda _: change(schedule, command))
         _log(f"{command} the schedule {id}", reason, by)
         return run_id
 
     def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
         """End a step of a workflow run. Returns False if the run has finished."""
         _log(f"resolve {run_id}//{call} as {outcome}", reason)
-        if is_sent := self._call_coordinator(Runs.resolve_call, (run_id, call), outcome, reason):
-            self._record_action(f"{run_id}//{call}", f"resolved: {outcome}", reason)
-        return is_sent
+        action = Action(f"{run_id}//{call}", f"resolved: {outcome}", reason)
+        with recorded(self._record, action):
+            is_sent = self._call_coordinator(Runs.resolve_call, (run_id, call), outcome, reason)
+            return action.returned(is_sent)
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -230,8 +231,8 @@ class ServiceReader:
     def mark(self, id: str, outcome: str, reason: str) -> None:
         """Like `resolve` after a manual repair: no store applies its change any more."""
         _log(f"mark {id} as {outcome}", reason)
-        self._call_coordinator(Coordinator.mark, id, outcome, reason)
-        self._record_action(id, f"resolved: {outcome}", reason)
+        with recorded(self._record, Action(id, f"resolved: {outcome}", reason)):
+            self._call_coordinator(Coordinator.mark, id, outcome, reason)
 
     def actions(self, limit: int) -> list[dict[str, Any]]:
         """List the latest actions of operators, newest first."""
@@ -303,7 +304,7 @@ class ServiceReader:
             Internals(self.service()).required_workflows()
             did = wording_of(kind, arguments)
             why, who = arguments.get("reason"), arguments.get("by")
-            self._record_action(None, f"asked to {did}", why, who)
+            self._record(Action(None, f"asked to {did}", why, who).fields())
             _log(did, why, who)
         return self._work.begin(kind, arguments, self.service(), self._loop)
 
@@ -322,9 +323,8 @@ class ServiceReader:
     def abort(self, id: str, reason: str) -> bool:
         """Abort an undecided coordination. Returns whether it is aborted."""
         _log(f"abort {id}", reason)
-        if is_aborted := self._run_on_loop(lambda service: _abort(service, id, reason)):
-            self._record_action(id, "aborted", reason)
-        return is_aborted
+        with recorded(self._record, Action(id, "aborted", reason)) as action:
+            return action.returned(self._run_on_loop(lambda service: _abort(service, id, reason)))
 
     def stalls(self) -> list[Any]:
         """List the subject, cause, remedy and age of the work that cannot proceed here."""
@@ -368,11 +368,11 @@ class ServiceReader:
 
     def pause(self, store: str, reason: str, by: str | None = None) -> None:
         """Pause a store until it is resumed or the process exits."""
-        if not self.coordinator().pause(store, reason):
-            raise _unknown_store(store, self.service())
-        _log(f"pause the store {store}", reason, by)
-        self._paused_by[store] = by, time.time_ns() // 1000
-        self._record_action(None, f"paused {store}", reason, by)
+        with recorded(self._record, Action(None, f"paused {store}", reason, by)):
+            if not self.coordinator().pause(store, reason):
+                raise _unknown_store(store, self.service())
+            _log(f"pause the store {store}", reason, by)
+            self._paused_by[store] = by, time.time_ns() // 1000
 
     def resume(self, store: str, by: str | None = None, reason: str | None = None) -> bool:
         """Resume a paused store. Returns False if it was not paused."""
@@ -380,11 +380,10 @@ class ServiceReader:
         if store not in self.service().stores and store not in dict(self.coordinator().paused()):
             raise _unknown_store(store, self.service())
         _log(f"resume the store {store}", reason, by)
-        was_paused = self.coordinator().resume(store)
-        if was_paused:
-            self._resumed[store] = time.time_ns() // 1000
-            self._record_action(None, f"resumed {store}", reason, by)
-        return was_paused
+        with recorded(self._record, Action(None, f"resumed {store}", reason, by)) as action:
+            if was_paused := self.coordinator().resume(store):
+                self._resumed[store] = time.time_ns() // 1000
+            return action.returned(was_paused)
 
     def release(self, holder: str, reason: str) -> int:
         """Release all locks of a holder that is not an open coordination, and return the count."""
@@ -396,9 +395,11 @@ class ServiceReader:
                 f"{holder} is an open coordination, which needs its locks until it finishes; "
                 "abort or resolve the coordination instead"
             )
-        count = self._run_on_loop(lambda service: _release_all(service, holder))
+        action = Action(None, f"released the locks of {holder}", reason)
+        with recorded(self._record, action):
+            count = action.returned(self._run_on_loop(lambda it: _release_all(it, holder)))
+            action.did = f"released {count_of(count, 'lock')} of {holder}"
         if count:
-            self._record_action(None, f"released {count_of(count, 'lock')} of {holder}", reason)
             _log(f"release {count_of(count, 'lock')} of {holder}", reason)
         return count
 
@@ -427,26 +428,22 @@ class ServiceReader:
 
         # The reason is kept only in the draft, where `erase` can remove it.
         _log(f"record the draft {id} as {decision}", None, by)
-        state = self._run_on_loop(lambda service: decide(service, id, decision, by, reason, digest))
-        if state is not None:
-            outcome = ", which was outdated" if state == "outdated" else ""
-            self._record_action(None, f"{decision} the draft {id}{outcome}", None, by)
-        return state
+        with recorded(self._record, Action(None, f"{decision} the draft {id}", None, by)) as action:
+            state = self._run_on_loop(lambda it: decide(it, id, decision, by, reason, digest))
+            action.did += ", which was outdated" if state == "outdated" else ""
+            return action.returned(state)
 
     def revert_draft(self, id: str, by: str, reason: str) -> str:
         """Propose the inverse of an applied draft, and return the new draft's id."""
         from .drafts import propose_revert
 
         _log(f"propose reverting the draft {id}", reason, by)
-        inverse = self._run_on_loop(lambda service: propose_revert(service, id))
-        self._record_action(None, f"proposed reverting the draft {id}", reason, by)
-        return inverse
+        action = Action(None, f"proposed reverting the draft {id}", reason, by)
+        with recorded(self._record, action):
+            return self._run_on_loop(lambda service: propose_revert(service, id))
 
-    def _record_action(
-        self, id: str | None, did: str, why: str | None, who: str | None = None
-    ) -> None:
-        """Record an operator's action in the journal. The reason may be signed."""
-        self._run_on_loop(lambda service: Internals(service).record_action(id, did, why, who))
+    def _record(self, action: Fields | None, replaced: str | None = None) -> str | None:
+        return self._run_on_loop(lambda service: Internals(service).record_action(action, replaced))
 
     def resumed(self) -> dict[str, int]:
         """Return when each store was last resumed, in microseconds since the Unix epoch."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from ..._base.times import utc_time
 from ..._coordination.internals import Internals
 from ..._exceptions import ConfigError, InvalidRequest, InvalidUse
+from ..._observe.actions import Action, recorded_async
 from ..._workflows.client import bulk_actions
 from ..._workflows.client.dispatcher_listing import QueueChange, QueueSummary
 from ..._workflows.client.queue_handle import QueueHandle
@@ -125,7 +126,7 @@ async def _operate_before_closing(
     begun_at = utc_time(workflows.runs.time())
     if not arguments.get("dry_run"):
         did, why = f"asked to {wording_of(kind, arguments)}", arguments.get("reason")
-        await Internals(service).record_action(None, did, why, arguments.get("by"))
+        await Internals(service).record_action(Action(None, did, why, arguments.get("by")).fields())
     result = await operate(service, kind, arguments, report)
     if result.get("action") == "cancel" and result["matched"] and not result["is_dry_run"]:
         selection = bulk_actions.Selection(**arguments["selection"])
@@ -202,9 +203,9 @@ class Operator:
         """Pause or resume a schedule, or run it now and return the id of the run."""
 
         async def in_own(service: Any) -> str | None:
-            run_id = await change(service.get_schedule(id), command)
-            await Internals(service).record_action(None, schedule_action(id, command), reason, by)
-            return run_id
+            action = Action(None, schedule_action(id, command), reason, by)
+            async with recorded_async(Internals(service).record_action, action):
+                return await change(service.get_schedule(id), command)
 
         return self._act(lambda it: it.change_schedule(id, command, reason, by), in_own)
 
