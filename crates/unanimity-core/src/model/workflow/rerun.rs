@@ -216,9 +216,9 @@ pub struct Inheritance {
     /// The steps whose calls need not wait or be reached.
     #[serde(default)]
     pub allow: Names,
-    /// The steps whose `keep` or `allow` has only answered a question about the rerun's start.
+    /// The steps in `keep` or `allow` whose calls must keep their order, or repeat no cleanup.
     #[serde(default, skip_serializing_if = "Names::is_empty")]
-    pub confirmed: Names,
+    pub guarded: Names,
     /// For a child: the outermost run, and the name of the child through which it has called it.
     pub root: Option<(CoordinationId, Text)>,
     /// For a child: whether it must change nothing, because its parent has unreached effects.
@@ -248,7 +248,7 @@ impl Inheritance {
             stores: Vec::new(),
             keep: Names::new(),
             allow: Names::new(),
-            confirmed: Names::new(),
+            guarded: Names::new(),
             root: None,
             is_early: false,
             is_current: true,

@@ -224,7 +224,7 @@ impl<'a> Footprint<'a> {
             keeps_seed: _,
             keep,
             allow: _,
-            confirmed: _,
+            guarded: _,
             root,
             is_early: _,
             is_current: _,

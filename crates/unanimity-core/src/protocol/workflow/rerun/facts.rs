@@ -92,7 +92,7 @@ pub fn facts(
         return Ok(all);
     }
     if !history.is_stopped() {
-        (all.keep, all.allow, all.confirmed) = Default::default();
+        (all.keep, all.allow, all.guarded) = Default::default();
     }
     let cleanup = calls.iter().find(|it| it.is_cleanup).map_or(history.events.len(), |it| it.made);
     let expiry = history.events[..cleanup].iter().rposition(|it| is_timeout && it.0 == Event::Time);

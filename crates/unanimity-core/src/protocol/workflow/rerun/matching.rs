@@ -98,7 +98,9 @@ impl Progress {
     /// The entries of a call in `unused`.
     fn entries(heir: &Inheritance, index: usize) -> Vec<(Text, Text, Text, usize)> {
         let call = &heir.calls[index];
-        let may_differ = heir.keep.contains(&call.target.name) && !call.runs_again()
+        let is_kept = heir.keep.contains(&call.target.name);
+        let is_guarded = call.is_closure() && heir.guarded.contains(&call.target.name);
+        let may_differ = is_kept && !is_guarded && !call.runs_again()
             || call.is_correctable
             || call.is_handled && (call.is_stale || call.is_free)
             || call.is_free && call.child.is_some() && call.fate != Fate::Reused;

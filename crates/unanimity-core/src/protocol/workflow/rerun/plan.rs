@@ -38,18 +38,15 @@ pub fn plan(
     // A new answer for a name replaces the one that a stopped rerun has passed on.
     all.keep.retain(|it| !answers.allow.contains(it) && answers.from_step.as_ref() != Some(it));
     all.allow.retain(|it| !answers.keep.contains(it));
-    // The answer to a question only lets the rerun start. It still stops if tasks overtake each
+    // The answer to a question lets the rerun start. It still stops if tasks overtake each
     // other or a cleanup may be repeated, until it gets that answer again.
     let (alike, cleanup) = (all.alike_closures(arguments), all.doubted_cleanup(arguments));
-    for (given, asked, names) in
-        [(&answers.keep, alike, &mut all.keep), (&answers.allow, cleanup, &mut all.allow)]
-    {
-        for name in given {
-            if !(asked.contains(name) && all.confirmed.insert(name.clone())) {
-                names.insert(name.clone());
-            }
-        }
-    }
+    let first =
+        &(&(&answers.keep & &alike) - &all.keep) | &(&(&answers.allow & &cleanup) - &all.allow);
+    all.guarded.retain(|it| !answers.keep.contains(it) && !answers.allow.contains(it));
+    all.guarded.extend(first);
+    all.keep.extend(answers.keep.iter().cloned());
+    all.allow.extend(answers.allow.iter().cloned());
     if let Some(name) = &answers.from_step {
         all.choose(name)?;
     }
@@ -116,6 +113,7 @@ impl Inheritance {
             }
             if let Some(child) = call.child.as_mut().filter(|_| call.fate != Fate::Reused) {
                 (child.keep, child.allow) = (self.keep.clone(), self.allow.clone());
+                child.guarded.clone_from(&self.guarded);
                 if is_free {
                     (child.seed, child.script, child.messages) = Default::default();
                 }

@@ -13,7 +13,7 @@ use crate::model::workflow::rerun::{EarlierCall, Fate, Inheritance, Names};
 
 /// Checks that the answers in a plan suffice to start it. An error asks for the missing one.
 pub fn check_answered(plan: &Inheritance, arguments: &Value) -> Result<(), String> {
-    let answered = &(&plan.keep | &plan.allow) | &plan.confirmed;
+    let answered = &plan.keep | &plan.allow;
     let cleanup = &plan.doubted_cleanup(arguments) - &answered;
     if !cleanup.is_empty() {
         return Err(format!(

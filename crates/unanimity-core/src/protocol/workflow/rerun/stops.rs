@@ -111,6 +111,7 @@ impl Workflow {
         let guarded = guarded.filter(|it| !self.history.by_origin.contains_key(it));
         let is_rival = |it: &&EarlierCall| match &it.target.id {
             Some(_) => it.target.id == target.id,
+            None if it.is_cleanup && heir.guarded.contains(name) && may_repeat(call, it) => true,
             None => !is_allowed && (!it.is_cleanup || it.is_presumed || may_repeat(call, it)),
         };
         let rival = match call.index.map(|it| &heir.calls[it]) {
