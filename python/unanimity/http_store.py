@@ -207,7 +207,7 @@ class HttpStore(IStorageStore):
                 if status == 200:
                     return self._read(method, text)
                 error_text = f"HTTP {status}: {text[:200].decode(errors='replace')}"
-                if method == "forget" and status in (404, 501):
+                if method == "forget" and status in (400, 404, 405, 501):
                     # The method is optional, and a server in another language may lack its path.
                     return None
                 if status == 501:

@@ -1063,6 +1063,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         """Record an operator's action in place of another record, and return its key."""
         await self._ready()
         recorded = self._call_coordinator(Coordinator.record_action, action, replaced)
+        if replaced is None:
+            # The action waits for this record, as it would for its own.
+            return await recorded
         try:
             return await with_timeout(recorded, _RECORD_ACTION_SECONDS)
         except asyncio.TimeoutError:

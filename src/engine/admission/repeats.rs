@@ -4,7 +4,8 @@
 //! the original by then. Waiting requests are therefore looked up periodically.
 //!
 //! Invariant: a request begins only if its id was never out of sight for as long as retention takes
-//! to remove a coordination. Half of that time is for the wait, and half for the begin's write.
+//! to remove a coordination that has just finished. Half of that time is for the wait, and half for
+//! the begin's write.
 
 use std::time::Duration;
 

@@ -127,3 +127,11 @@ async def test_no_action_takes_effect_without_a_record(
         else:
             assert actions == ["resolved: commit (unconfirmed)"]
             assert await service.wait_for("trip")
+
+
+async def test_an_action_waits_for_a_slow_journal(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr("unanimity._coordination.service._RECORD_ACTION_SECONDS", 0)
+    async with parked(tmp_path / "journal.db") as (service, bank):
+        bank.is_open = True
+        assert await service.redrive_all() == 1
+        assert (await service.wait_for("trip", 30)).success

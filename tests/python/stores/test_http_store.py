@@ -39,7 +39,7 @@ from unanimity import (
 )
 from unanimity._coordination.internals import Internals
 from unanimity._stores import FencingToken
-from unanimity._stores.http_app import Refusal
+from unanimity._stores.http_app import Refusal, StoreApp
 from unanimity.http_store import HttpStore, store_app
 from unanimity.stores import MemoryStore, SqliteStore
 from unanimity.testing import StoreWords, check_store
@@ -388,6 +388,20 @@ async def test_the_remote_store_forgets_a_removed_coordination(kind: str) -> Non
             assert await there.get("k") == value
             await Internals(service).remove_finished(0)
     assert forgotten == ["order", "order"]
+
+
+@pytest.mark.parametrize("status", [400, 404, 405, 501])
+async def test_a_server_without_forget_does_not_block_retention(monkeypatch, status: int) -> None:
+    async def call_store(app: Any, method: str, body: Any) -> Any:
+        return (status, {}) if method == "forget" else await original(app, method, body)
+
+    original = StoreApp._call_store
+    monkeypatch.setattr(StoreApp, "_call_store", call_store)
+    async with service_with(MemoryStore("there")) as service:
+        async with service.transaction("order") as tx:
+            tx.add("there", "put", key="k", value=1)
+        await service.wait_for("order")
+        await until(lambda: Internals(service).remove_finished(0))
 
 
 # --- the application ---------------------------------------------------------------------------

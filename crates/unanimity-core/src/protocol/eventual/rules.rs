@@ -1,5 +1,4 @@
-//! The transition table for eventual consistency. `docs/internals/protocols.md` is generated from
-//! it.
+//! The transition table for eventual consistency. `transitions.md` is generated from it.
 //!
 //! Invariant: a rule is applied only in one of its `from` states. [`super::Eventual`] asserts this.
 

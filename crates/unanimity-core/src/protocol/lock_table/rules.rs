@@ -1,4 +1,4 @@
-//! The transition table for a lock request. `docs/internals/protocols.md` is generated from it.
+//! The transition table for a lock request. `transitions.md` is generated from it.
 //!
 //! Invariant: a rule is applied only in one of its `from` states.
 

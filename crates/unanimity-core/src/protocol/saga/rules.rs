@@ -1,4 +1,4 @@
-//! The transition table for orchestrated sagas. `docs/internals/protocols.md` is generated from it.
+//! The transition table for orchestrated sagas. `transitions.md` is generated from it.
 //!
 //! Invariant: a rule is applied only in one of its `from` states. [`super::Saga`] asserts this.
 

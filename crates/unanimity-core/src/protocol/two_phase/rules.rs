@@ -1,4 +1,4 @@
-//! The transition table for two-phase commit. `docs/internals/protocols.md` is generated from it.
+//! The transition table for two-phase commit. `transitions.md` is generated from it.
 //!
 //! Invariant: a rule is applied only in one of its `from` states. [`super::TwoPhase`] asserts this.
 
