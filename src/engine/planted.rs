@@ -35,6 +35,12 @@ pub enum Bug {
     ClearsOutOfTurn,
     /// A transaction finishes before the journal has its follow-ups.
     EndsBeforeFollowUps,
+    /// A saga with local hops ends before the bus has their events.
+    EndsBeforeEvents,
+    /// The slip of a local hop that could not finish does not reach the bus.
+    KeepsUnfinishedSlip,
+    /// Hops skip a bus that services with other journals share.
+    SkipsSharedBus,
 }
 
 thread_local! {

@@ -136,8 +136,8 @@ impl EventBus for OnDemandEventBus {
         self.with(reply, move |bus, reply| bus.publish(event, reply));
     }
 
-    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
-        self.with(reply, move |bus, reply| bus.publish_both(first, second, reply));
+    fn publish_all(self: Arc<Self>, events: Vec<BusEvent>, reply: BusReply<()>) {
+        self.with(reply, move |bus, reply| bus.publish_all(events, reply));
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {

@@ -1,17 +1,16 @@
-//! Executes one hop of a choreographed saga and forwards the routing slip to the next.
+//! Executes one hop of a choreographed saga, and finds the message that follows it.
 //!
 //! An operation is executed as a single-step saga, and compensated as a single-operation eventual
 //! coordination. Both are therefore recorded, retried, parked and resumed like any other
-//! coordination, and a redelivered slip gets the original outcome. Invariants: the slip is
-//! acknowledged only once the next message is on the bus. It reverses direction only once the
-//! operation's failure is in the journal.
+//! coordination, and a redelivered slip gets the original outcome. Invariant: the slip reverses
+//! direction only once the operation's failure is in the journal.
 
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use crate::base::reply::Reply;
-use crate::events::{BusEvent, EventBusError, Handled};
+use crate::base::reply::{Lost, Reply};
+use crate::events::BusEvent;
 use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX, hex};
 use crate::model::notes::REFERENCES_KEY;
 use crate::model::operation::Operation;
@@ -45,39 +44,66 @@ const BUSY: [&str; 4] = [
 /// The code of a compensation that an operator has abandoned under version 0.4.0.
 const ABANDONED: &str = "transaction.resolved";
 
-/// A slip that this process is handling, with the reply that acknowledges it on the bus.
+/// What has become of a hop.
+#[expect(clippy::large_enum_variant, reason = "nearly every hop finishes")]
+pub(super) enum HopEnd {
+    /// The message that follows, and the event that the operation emits before it.
+    Finished(Next, Option<BusEvent>),
+    /// The slip must be delivered again, for this reason.
+    Unfinished(String),
+    /// The slip must not be executed.
+    Outdated,
+}
+
+impl Lost for HopEnd {
+    fn lost() -> Self {
+        failed("the service was closed")
+    }
+}
+
+/// A slip that this process is handling.
 struct Hop {
     slip: RoutingSlip,
-    route: Route,
+    route: Arc<Route>,
     operation: usize,
-    reply: Reply<Handled>,
+    /// The slot of the saga, if the slip has not come from the bus.
+    carried_for: Option<SlotKey>,
+    reply: Reply<HopEnd>,
 }
 
 impl Hop {
     fn operation_id(&self) -> String {
         self.slip.request.operations[self.operation].id.clone()
     }
+
+    fn fail(self, failure: Failure) {
+        let next = match self.slip.work {
+            Work::Execute => self.slip.failed(failure),
+            // Only an operator can abort a compensation, before it has begun.
+            Work::Compensate => self.slip.back(),
+        };
+        self.reply.send(HopEnd::Finished(next, None));
+    }
 }
 
-fn failed(message: impl std::fmt::Display) -> Handled {
-    Handled::Failed { message: message.to_string() }
+fn failed(message: impl std::fmt::Display) -> HopEnd {
+    HopEnd::Unfinished(message.to_string())
 }
 
 impl Core {
-    /// Executes a slip's operation and forwards the slip to the next store.
-    pub(super) fn start_hop(self: &Arc<Self>, slip: RoutingSlip, reply: Reply<Handled>) {
-        let route = Route::check(&slip.request, |_| true).map_err(|error| error.to_string());
-        let hop = route.and_then(|route| {
-            let operation = slip.operation(&route)?;
-            Ok((route, operation))
-        });
-        let (route, operation) = match hop {
-            Ok(hop) => hop,
+    /// Executes or compensates a slip's operation.
+    pub(super) fn start_hop(
+        self: &Arc<Self>,
+        (slip, route): (RoutingSlip, Arc<Route>),
+        carried_for: Option<SlotKey>,
+        reply: Reply<HopEnd>,
+    ) {
+        let operation = match slip.operation(&route) {
+            Ok(operation) => operation,
             Err(message) => return reply.send(failed(message)),
         };
         if slip.skips(operation) {
-            let next = slip.clone().back();
-            return self.forward(Hop { slip, route, operation, reply }, next, None);
+            return reply.send(HopEnd::Finished(slip.back(), None));
         }
         let can_compensate = |operation: &Operation| self.can_compensate(operation);
         let request = match hop_request(&slip, operation, can_compensate) {
@@ -86,7 +112,7 @@ impl Core {
         };
         let step = id_of_hop(&slip.request.id, operation, Work::Execute, slip.hashes_hop_ids);
         let step = step.ok().filter(|_| slip.work == Work::Compensate);
-        let hop = Hop { slip, route, operation, reply };
+        let hop = Hop { slip, route, operation, carried_for, reply };
         let submit = self.reply(move |core, request: Result<_, EngineError>| match request {
             Ok(request) => core.submit_hop(hop, request),
             Err(error) => hop.reply.send(failed(error)),
@@ -108,9 +134,12 @@ impl Core {
         }
         self.post_work(move |state, core| {
             let RoutingSlip { request: saga, began_at, .. } = &hop.slip;
-            if core.has_all_hops() && state.is_other_saga(&saga.id, *began_at) {
-                // It would take the ids of the new saga's hops, and block its slips.
-                return hop.reply.send(Handled::Done);
+            // It would take the ids of the new saga's hops, and block its slips.
+            let is_replaced = core.has_all_hops() && state.is_other_saga(&saga.id, *began_at);
+            // The next owner sends its own slip, unless the journal has lost the saga.
+            let has_left = hop.carried_for.is_some_and(|key| state.table.get(key).is_none());
+            if is_replaced || has_left {
+                return hop.reply.send(HopEnd::Outdated);
             }
             let id = request.id.clone();
             let waiter = core.reply(move |core, result| core.hop_answered(hop, id, result));
@@ -150,7 +179,7 @@ impl Core {
                 let operation = hop.operation_id();
                 let cause = outcome.failure();
                 let message = outcome.message.unwrap_or_else(|| NO_REASON.to_owned());
-                self.hop_failed(hop, Failure { operation, message, traceback: None, cause });
+                hop.fail(Failure { operation, message, traceback: None, cause });
             }
             // The bus redelivers the slip, which continues once an operator has redriven the parked
             // operation.
@@ -169,13 +198,13 @@ impl Core {
     /// coordination that could not start because another holds its locks may succeed when the slip
     /// is redelivered, and another delivery may already have started it under the same id.
     fn hop_aborted(self: &Arc<Self>, hop: Hop, id: CoordinationId, message: String) {
-        let reply = self.reply(move |core, found: Result<Option<Found>, _>| match found {
+        let reply = self.reply(move |_, found: Result<Option<Found>, _>| match found {
             Ok(Some(Found { stored, .. }))
                 if stored.state == TransactionState::Aborted
                     || Bug::HopTurnsBackEarly.is_planted() =>
             {
                 let failure = Failure::of(hop.operation_id(), &stored);
-                core.hop_failed(hop, failure);
+                hop.fail(failure);
             }
             Ok(_) => hop.reply.send(failed(message)),
             Err(error) => hop.reply.send(failed(error)),
@@ -183,29 +212,19 @@ impl Core {
         self.describe(id, reply);
     }
 
-    fn hop_failed(self: &Arc<Self>, hop: Hop, failure: Failure) {
-        let next = match hop.slip.work {
-            Work::Execute => hop.slip.clone().failed(failure),
-            // Only an operator can abort a compensation, before it has begun.
-            Work::Compensate => hop.slip.clone().back(),
-        };
-        self.forward(hop, next, None);
-    }
-
     fn hop_done(self: &Arc<Self>, hop: Hop, id: CoordinationId) {
         if hop.slip.work == Work::Compensate {
-            let next = hop.slip.clone().back();
-            return self.forward(hop, next, None);
+            return hop.reply.send(HopEnd::Finished(hop.slip.back(), None));
         }
-        let reply = self.reply(move |core, found: Result<Option<Value>, EngineError>| {
+        let reply = self.reply(move |_, found: Result<Option<Value>, EngineError>| {
             let result = match found {
                 Ok(result) => result.unwrap_or_default(),
                 Err(error) => return hop.reply.send(failed(error)),
             };
             let operation = hop.operation_id();
             let event = emitted(&hop.slip, &hop.route, hop.operation, &result);
-            let next = hop.slip.clone().done(&hop.route, &operation, result);
-            core.forward(hop, next, Some(event));
+            let next = hop.slip.done(&hop.route, &operation, result);
+            hop.reply.send(HopEnd::Finished(next, Some(event)));
         });
         self.post_request(reply, move |state, core, reply| match state.hop_results.get(&id) {
             Some(result) => reply.send(Ok(Some(result.clone()))),
@@ -216,23 +235,6 @@ impl Core {
                 state.find(core, &id, reply.from_answer(result_of));
             }
         });
-    }
-
-    /// Publishes the next message, then acknowledges the slip.
-    fn forward(self: &Arc<Self>, hop: Hop, next: Next, emitted: Option<BusEvent>) {
-        let following = match hop.slip.event_for(&next, &hop.route) {
-            Ok(event) => event,
-            Err(message) => return hop.reply.send(failed(message)),
-        };
-        let Some(bus) = self.ports.event_bus.clone() else { return };
-        let reply = hop.reply;
-        let published = Reply::new(move |answer: Result<(), EventBusError>| {
-            reply.send(answer.map_or_else(failed, |()| Handled::Done));
-        });
-        match emitted {
-            Some(first) => bus.publish_both(first, following, published),
-            None => bus.publish(following, published),
-        }
     }
 }
 

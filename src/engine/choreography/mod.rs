@@ -1,8 +1,10 @@
 //! Choreographed sagas: how this process handles the routing slips that travel between processes.
 //!
-//! `slip` converts slips to and from messages, and `hop` executes an operation and forwards the
-//! slip to the next store. `whole` leads from a saga to its hops. This file subscribes to the
-//! bus. `protocol::choreography` is the state machine in the process that started the saga. Each
+//! `slip` converts slips to and from messages, and `hop` executes an operation. `carrier` runs a
+//! saga's local hops without the bus. `whole` leads from a saga to its hops. This file subscribes
+//! to the bus, and forwards its slips.
+//!
+//! `protocol::choreography` is the state machine in the process that started the saga. Each
 //! hop is a coordination in this process's journal, so a slip that is delivered twice, or to
 //! another process with the same journal, gets the same result. Processes that share a store must
 //! therefore share a journal.
@@ -16,6 +18,7 @@
 //! Invariants: a message is acknowledged only once the next one is on the bus. No slip is sent
 //! until this process has subscribed to the saga's outcome.
 
+mod carrier;
 mod hop;
 mod set_aside;
 mod slip;
@@ -39,6 +42,7 @@ use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
 use crate::protocol::choreography::{Route, is_first_attempt};
 
+use self::hop::HopEnd;
 pub(crate) use self::hop::operation_with_compensation;
 pub use self::slip::SLIP_PREFIX;
 use self::slip::{ENDED, Next, RoutingSlip};
@@ -55,6 +59,8 @@ const SLIPS_MIN: usize = 10_000;
 /// The bus redelivers a slip after this time. The second delivery joins the first.
 const HOP_TIMEOUT: Duration = Duration::from_secs(300);
 const BUS_RETRY: Duration = Duration::from_secs(1);
+/// The most events that are published with one call.
+const PUBLISHED_MAX: usize = 64;
 
 /// How often a process checks whether others with the same journal have started using the bus.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,10 +93,14 @@ impl EventHandler for HopHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let Some(core) = self.0.upgrade() else { return };
         match RoutingSlip::from_event(&delivery.event) {
-            Ok(slip) => core.start_hop(slip, core.setting_aside(reply)),
-            Err(message) => reply.send(Handled::Failed { message }),
+            Ok(slip) => core.handle_slip(slip, core.setting_aside(reply)),
+            Err(message) => reply.send(failed(message)),
         }
     }
+}
+
+fn failed(message: impl std::fmt::Display) -> Handled {
+    Handled::Failed { message: message.to_string() }
 }
 
 /// Receives saga outcomes.
@@ -242,20 +252,24 @@ async fn subscribe(core: Weak<Core>, bus: Arc<dyn EventBus>, request: SubscribeR
     }
 }
 
-/// Retries until the bus has accepted the events in order, or the engine is closed.
-async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, events: Vec<BusEvent>) {
-    for event in events {
-        while let Err(error) = answer_of(|reply| bus.publish(event.clone(), reply)).await {
+/// Retries until the bus has accepted the events in order. Returns false if the engine or the bus
+/// is closed first.
+async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, events: Vec<BusEvent>) -> bool {
+    for events in events.chunks(PUBLISHED_MAX) {
+        let publish = |reply| Arc::clone(&bus).publish_all(events.to_vec(), reply);
+        while let Err(error) = answer_of(publish).await {
             if matches!(error, EventBusError::Closed) {
-                return;
+                return false;
             }
-            tracing::warn!(%error, id = event.id, "could not send a routing slip; retrying");
+            let saga = &events[0].stream;
+            tracing::warn!(%error, saga, "could not send a routing slip or an event; retrying");
             if Core::running(&core).is_none() {
-                return;
+                return false;
             }
             tokio::time::sleep(BUS_RETRY).await;
         }
     }
+    true
 }
 
 impl EngineState {
@@ -274,7 +288,7 @@ impl EngineState {
         let mut slip = RoutingSlip::first(saga, attempt, entry.begin_time());
         slip.reply_to = core.subscriptions.reply_to.get().cloned();
         if !entry.locks.is_resumed && is_first_attempt(attempt) {
-            return core.send_next(&slip, (Vec::new(), Next::Hop(slip.clone())), &route);
+            return this.carry(key, slip, route);
         }
         core.ports.runtime.spawn_boxed(async move {
             // The services that ran the finished hops may be gone, and none ran a skipped one.
@@ -298,6 +312,31 @@ fn log_unsent(saga: &CoordinationId, error: &str) {
 }
 
 impl Core {
+    /// Runs the hop of a slip from the bus, publishes the next message, and acknowledges the slip.
+    fn handle_slip(self: &Arc<Self>, slip: RoutingSlip, reply: Reply<Handled>) {
+        let route = match Route::check(&slip.request, |_| true) {
+            Ok(route) => Arc::new(route),
+            Err(error) => return reply.send(failed(error)),
+        };
+        let hop = (slip.clone(), Arc::clone(&route));
+        let forward = move |core: &Arc<Self>, end| {
+            let (next, emitted) = match end {
+                HopEnd::Finished(next, emitted) => (next, emitted),
+                HopEnd::Unfinished(message) => return reply.send(failed(message)),
+                HopEnd::Outdated => return reply.send(Handled::Done),
+            };
+            let events = match slip.event_for(&next, &route) {
+                Ok(following) => emitted.into_iter().chain([following]).collect(),
+                Err(message) => return reply.send(failed(message)),
+            };
+            let Some(bus) = core.ports.event_bus.clone() else { return };
+            let handled =
+                |it: Result<(), EventBusError>| it.map_or_else(failed, |()| Handled::Done);
+            bus.publish_all(events, reply.from_answer(handled));
+        };
+        self.start_hop(hop, None, self.reply(forward));
+    }
+
     /// Sends events and then a message for the saga's owner, once its outcome can be received.
     fn send_next(&self, first: &RoutingSlip, next: (Vec<BusEvent>, Next), route: &Route) {
         let (mut events, next) = next;
@@ -338,7 +377,10 @@ impl Core {
         let ready = if slips.receives_ends { std::mem::take(&mut slips.unsent) } else { return };
         drop(slips);
         for events in ready {
-            self.ports.runtime.spawn_boxed(send(Weak::clone(&self.this), Arc::clone(bus), events));
+            let sending = send(Weak::clone(&self.this), Arc::clone(bus), events);
+            self.ports.runtime.spawn_boxed(async move {
+                let _ = sending.await;
+            });
         }
     }
 

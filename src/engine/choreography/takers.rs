@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
+use tokio::sync::Notify;
+
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
@@ -19,7 +21,11 @@ use crate::engine::core::Core;
 
 /// The subscriptions for slips.
 #[derive(Default)]
-pub(super) struct Takers(Mutex<Vec<Taker>>);
+pub(super) struct Takers {
+    all: Mutex<Vec<Taker>>,
+    /// Signals that the slips of some store are left to others.
+    pub(super) left: Arc<Notify>,
+}
 
 struct Taker {
     store: StoreName,
@@ -69,30 +75,37 @@ impl Takers {
         let gate = Arc::new(Gate { handler: Arc::clone(&request.handler), state: Arc::default() });
         let request = SubscribeRequest { handler: gate.clone(), ..request };
         let (store, kept) = (store.clone(), request.clone());
-        lock(&self.0).push(Taker { store, request: kept, gate, id: None, is_cancelled: false });
+        lock(&self.all).push(Taker { store, request: kept, gate, id: None, is_cancelled: false });
         request
     }
 
     /// Notes that the bus has accepted a request.
     pub(super) fn subscribed(&self, request: &SubscribeRequest, id: SubscriptionId) {
-        if let Some(taker) = lock(&self.0).iter_mut().find(|it| it.request.kind == request.kind) {
+        if let Some(taker) = lock(&self.all).iter_mut().find(|it| it.request.kind == request.kind) {
             taker.id = Some(id);
         }
     }
 }
 
 impl Core {
+    /// Whether other services should take a store's slips.
+    pub(super) fn leaves_slips_of(&self, store: &StoreName) -> bool {
+        // A private bus reaches no other service, and drops a slip that has no subscriber.
+        self.ports.event_bus.as_ref().is_some_and(|it| !it.is_private())
+            && (self.reachability.get().lacks(Dependency::Journal)
+                || self.is_relieved_of(std::slice::from_ref(store)))
+    }
+
     /// Cancels the subscriptions whose slips others should take, and renews the rest.
     pub(crate) fn review_takers(&self) {
-        // A private bus reaches no other service, and drops a slip that has no subscriber.
-        let Some(bus) = self.ports.event_bus.as_ref().filter(|it| !it.is_private()) else { return };
-        let lacks_journal = self.reachability.get().lacks(Dependency::Journal);
+        let Some(bus) = &self.ports.event_bus else { return };
         let (mut cancelled, mut replies) = (Vec::new(), Vec::new());
-        for taker in &mut *lock(&self.subscriptions.takers.0) {
-            let leaves = lacks_journal || self.is_relieved_of(std::slice::from_ref(&taker.store));
+        for taker in &mut *lock(&self.subscriptions.takers.all) {
+            let leaves = self.leaves_slips_of(&taker.store);
             let mut deliveries = lock(&taker.gate.state);
             deliveries.is_closed = leaves;
             if leaves {
+                self.subscriptions.takers.left.notify_waiters();
                 replies.extend(std::mem::take(&mut deliveries.replies).into_values());
                 taker.is_cancelled |= taker.id.is_some();
                 cancelled.extend(taker.id.take());

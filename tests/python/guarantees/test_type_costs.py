@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import psycopg
 import pytest
 
 from faulty.commit_counts import counting_server, on_server
@@ -12,8 +13,8 @@ from operating.metric_readings import Reading
 from servers.journal_databases import journal_dsn
 from servers.pgbouncer_server import PgBouncer
 from servers.server_places import free_ports
-from unanimity import PrometheusMetrics, RaftConsensusService
-from user_code.five_types import World
+from unanimity import CoordinationService, PrometheusMetrics, RaftConsensusService
+from user_code.five_types import Store, World
 from user_code.own_consensus import Agreement
 from waiting import until
 
@@ -45,10 +46,11 @@ WAITS = {
 async def cost_of(world, server, stores):
     """The mean counts of the cheapest of several series, which has the least periodic work."""
     series = []
+    fields = {"compensation": True} if world.kind == "choreography" else {}
     for _ in range(4):
         before = waits_of(world) + on_server(server)
         for _ in range(SERIES):
-            assert (await world.send(f"r{next(numbers)}", stores=stores)).success
+            assert (await world.send(f"r{next(numbers)}", stores=stores, **fields)).success
         series.append(waits_of(world) + on_server(server) - before)
     return Counter({key: min(it[key] for it in series) / SERIES for key in series[0]})
 
@@ -80,11 +82,31 @@ async def test_a_request_waits_for_few_round_trips(server, tmp_path, kind, store
                 "metrics_collector": PrometheusMetrics(),
             }
         ]
-        async with World(kind, settings) as world:
+        async with World(kind, settings) as world, AsyncExitStack() as stack:
+            if kind == "choreography":
+                # The steps are not local to a service without their stores.
+                world.stores = ""
+                stores_of_other = {it: Store(it, world) for it in stores}
+                other = CoordinationService(stores_of_other, **settings[0])
+                await stack.enter_async_context(other)
             await world.start()
             cost = await cost_of(world, server, stores)
     waited = {key: round(cost[key]) for key in (*WAITS, "bus_publish")}
     assert +Counter(waited) == expected, cost
+
+
+async def test_local_steps_publish_only_their_events(server):
+    settings = [{"journal": (dsn := journal_dsn(server)), "metrics_collector": PrometheusMetrics()}]
+    async with World("choreography", settings) as world:
+        await world.start()
+        cost = await cost_of(world, server, "abz")
+    assert (round(cost["locks"]), round(cost["journal"])) == (3, 8), cost
+    # The events share a write unless a step is slow.
+    assert 1 <= cost["bus_publish"] <= 3, cost
+    with psycopg.connect(dsn) as connection:
+        query = "SELECT stream, array_agg(kind ORDER BY position) FROM bus_events GROUP BY 1"
+        published = dict(connection.execute(query).fetchall())
+    assert published == {it: [f"{it}:{step}.completed" for step in range(3)] for it in world.sent}
 
 
 async def test_a_custom_consensus_service_decides_each_step(tmp_path):
@@ -106,6 +128,10 @@ async def test_a_choreographed_saga_costs_little_more_with_twelve_services(serve
         # A service opens the bus for its first saga.
         for number, service in enumerate(world.services):
             await service.coordinate_transaction(world.request(f"w{number}", world.kind, "a", "k"))
+        # The steps are not local to a service without their stores.
+        config = {"performance": {"batch_timeout_ms": 60_000}}
+        front = CoordinationService({}, config=config, **settings[0])
+        world.service = await world.enter_async_context(front)
         cost = await cost_of(world, server, "abz")
     assert round(cost["commits"]) <= 26, cost
     # If each message woke every service, there would be more than 48.

@@ -12,6 +12,7 @@ from unanimity import (
     CoordinationService,
     CoordinationType,
     InvalidRequest,
+    JournalEventBus,
     OperationResult,
 )
 from waiting import until
@@ -86,3 +87,19 @@ async def test_a_saga_finishes_without_the_service_of_its_finished_step(
         pay.is_open.set()
         await until(is_committed)
     assert log == ["do stock", "do pay"]
+
+
+async def test_the_event_of_a_local_step_is_published_while_the_next_step_runs(tmp_path):
+    log, events = [], []
+    stores = {it: Store(it, log) for it in ("stock", "pay")}
+    stores["pay"].is_open.clear()
+    request = replace(saga("stock", "pay"), timeout_seconds=600)
+    async with (
+        JournalEventBus(tmp_path / "j.db") as bus,
+        CoordinationService(stores, journal=tmp_path / "j.db") as service,
+    ):
+        await bus.subscribe("s1:0.completed", events.append)
+        sent = asyncio.ensure_future(service.coordinate_transaction(request))
+        await until(lambda: events and "do pay" in log)
+        stores["pay"].is_open.set()
+        assert (await sent).success

@@ -253,10 +253,13 @@ pub trait EventBus: Send + Sync + 'static {
     /// Publishes an event, and responds once it is stored.
     fn publish(&self, event: BusEvent, reply: BusReply<()>);
 
-    /// Publishes two events in order, in one write if possible.
-    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
-        let then = Arc::clone(&self);
-        self.publish(first, reply.after(move |(), reply| then.publish(second, reply)));
+    /// Publishes events in order, in one write if possible.
+    fn publish_all(self: Arc<Self>, mut events: Vec<BusEvent>, reply: BusReply<()>) {
+        if events.is_empty() {
+            return reply.send(Ok(()));
+        }
+        let (first, then) = (events.remove(0), Arc::clone(&self));
+        self.publish(first, reply.after(move |(), reply| then.publish_all(events, reply)));
     }
 
     /// Subscribes, and responds once the subscription is guaranteed to receive all later events.

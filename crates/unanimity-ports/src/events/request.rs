@@ -105,7 +105,7 @@ pub trait BusQueue: Send + Sync + 'static {
     fn notify_work(&self);
 
     /// Queues all of these events, or none.
-    fn publish<const N: usize>(&self, events: [(BusEvent, BusReply<()>); N]) {
+    fn publish(&self, events: Vec<(BusEvent, BusReply<()>)>) {
         let invalid = events.iter().find_map(|(event, _)| check_event(self.label(), event).err());
         let mut backlog = self.backlog();
         let refusal = if let Some(invalid) = invalid {
@@ -121,7 +121,7 @@ pub trait BusQueue: Send + Sync + 'static {
             EventBusError::Refused { bus: self.label().to_owned(), reason }
         } else {
             let queued_at = Instant::now();
-            backlog.publishes.extend(events.map(|(event, reply)| Publish {
+            backlog.publishes.extend(events.into_iter().map(|(event, reply)| Publish {
                 event,
                 reply,
                 queued_at,
@@ -250,17 +250,24 @@ impl<B: DurableBus> EventBus for B {
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        self.queue().publish([(event, reply)]);
+        self.queue().publish(vec![(event, reply)]);
     }
 
-    fn publish_both(self: Arc<Self>, first: BusEvent, second: BusEvent, reply: BusReply<()>) {
-        // Responses are sent in order, so the second one finds the first.
-        let (sender, earlier) = mpsc::channel();
-        let of_first = Reply::new(move |answer| drop(sender.send(answer)));
-        let both = move |answer: Result<(), EventBusError>| {
-            earlier.try_recv().unwrap_or_else(|_| <Result<(), EventBusError>>::lost()).and(answer)
+    fn publish_all(self: Arc<Self>, mut events: Vec<BusEvent>, reply: BusReply<()>) {
+        let Some(last) = events.pop() else { return reply.send(Ok(())) };
+        // Responses are sent in order, so the last one finds the others.
+        let (sender, earlier) = mpsc::channel::<Result<(), EventBusError>>();
+        let count = events.len();
+        let with_reply = |event| {
+            let sender = sender.clone();
+            (event, Reply::new(move |answer| drop(sender.send(answer))))
         };
-        self.queue().publish([(first, of_first), (second, reply.from_answer(both))]);
+        let all = move |answer: Result<(), EventBusError>| {
+            let next = |_| earlier.try_recv().unwrap_or_else(|_| Lost::lost());
+            (0..count).try_for_each(next).and(answer)
+        };
+        let events = events.into_iter().map(with_reply);
+        self.queue().publish(events.chain([(last, reply.from_answer(all))]).collect());
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {

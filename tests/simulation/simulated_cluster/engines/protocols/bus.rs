@@ -53,6 +53,20 @@ impl Bus {
         self.pending.first().map(|it| format!("{} is on the bus", it.event.id))
     }
 
+    /// The number of slips and outcomes that were published.
+    pub(super) fn messages(&self) -> usize {
+        self.events
+            .iter()
+            .filter(|it| it.kind.starts_with(SLIP) || it.kind.starts_with(ENDED))
+            .count()
+    }
+
+    /// The operations of a saga whose events were published, in that order.
+    pub(super) fn emitters(&self, saga: &str) -> Vec<String> {
+        let events = self.events.iter().filter(|it| it.stream == saga);
+        events.filter_map(|it| Some(it.body.get("operation_id")?.as_text()?.to_owned())).collect()
+    }
+
     fn publish(&mut self, event: BusEvent) {
         if self.events.iter().any(|it| it.id == event.id) {
             return;
@@ -150,6 +164,10 @@ fn unavailable<T>() -> Result<T, EventBusError> {
 impl EventBus for Port {
     fn is_durable(&self) -> bool {
         true
+    }
+
+    fn is_on_demand(&self) -> bool {
+        self.model.has_own_bus
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {

@@ -107,6 +107,7 @@ pub(super) struct State {
     pub(super) faulty_until: Duration,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(in super::super) struct Model {
     pub(super) protocol: Protocol,
     pub(super) flaw: Option<Flaw>,
@@ -114,6 +115,8 @@ pub(in super::super) struct Model {
     pub(super) processes: usize,
     pub(super) has_consensus: bool,
     pub(super) has_locks: bool,
+    /// Whether the bus belongs to the journal, so that local hops skip it.
+    pub(super) has_own_bus: bool,
     /// Whether the stores recognize repeated steps, and steps that follow their compensation.
     pub(super) deduplicates: bool,
     /// The percentage of calls that fail with a transient error.
@@ -188,6 +191,9 @@ impl Model {
             let verdict = match self.protocol {
                 Protocol::Events => self.check_events_of(&request),
                 Protocol::Transaction => self.check_atomicity_of(&request),
+                Protocol::Route => {
+                    self.check_effects_of(&request).and_then(|()| self.check_emitted(&request))
+                }
                 _ => self.check_effects_of(&request),
             };
             self.verify(verdict.and_then(|()| self.check_reported(&id)), || id.to_string());

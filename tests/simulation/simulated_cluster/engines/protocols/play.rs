@@ -44,6 +44,10 @@ impl Model {
                 journal.leader().unwritten = Some(kind);
             }
         }
+        let has_own_bus = protocol == Protocol::Route && journals.len() == 1 && network.chance(70);
+        if has_own_bus {
+            network.count("local hops");
+        }
         let has_steps = matches!(protocol, Protocol::Saga | Protocol::Eventual);
         let model = Self {
             protocol,
@@ -51,6 +55,7 @@ impl Model {
             processes,
             has_consensus: (is_transaction || protocol == Protocol::Saga) && network.chance(35),
             has_locks: !is_transaction || network.chance(75),
+            has_own_bus,
             deduplicates: !has_steps || network.chance(50),
             transient: network.pick(&[0, 5, 50]),
             is_calm: Flag::default(),

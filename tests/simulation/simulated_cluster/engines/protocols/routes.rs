@@ -6,8 +6,8 @@ use super::super::checks::{Verdict, ensure};
 use super::model::Model;
 use super::rows;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::Decision;
-use crate::model::request::CoordinationType;
+use crate::model::outcome::{Decision, OutcomeKind};
+use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::step::Work;
 use crate::participants::ExecuteCall;
 use crate::protocol::choreography::Route;
@@ -29,6 +29,18 @@ impl Model {
         };
         let mut journals = self.journals.iter();
         journals.find_map(|it| it.leader().replica.recent_coordinations().find(is_it).cloned())
+    }
+
+    /// Checks that the bus has the event of each committed hop, in the order of the route.
+    pub(super) fn check_emitted(&self, saga: &CoordinationRequest) -> Verdict {
+        let mut done = self.route_of(&saga.id);
+        done.retain(|operation| {
+            let hop = self.hop(operation, CoordinationType::SagaOrchestration);
+            hop.and_then(|row| rows::outcome(&row).map(|it| it.kind))
+                == Some(OutcomeKind::Committed)
+        });
+        let emitters = self.state().bus.emitters(saga.id.as_str());
+        ensure(emitters == done, "the events of a saga are missing, or out of order")
     }
 
     pub(super) fn check_hop(&self, call: &ExecuteCall) -> Verdict {

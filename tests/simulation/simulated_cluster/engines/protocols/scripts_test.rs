@@ -31,6 +31,7 @@ fn script(
         let generated = Model::generate(world, protocol, None);
         let mut model = Model { processes: 1, has_consensus: false, has_locks: true, ..generated };
         model.is_calm.set(true);
+        model.has_own_bus = false;
         model.journals.truncate(1);
         world.separate = None;
         for store in model.state().stores.values_mut() {
@@ -254,6 +255,99 @@ fn a_slip_does_not_turn_back_while_another_delivery_runs_its_hop() {
         flawed.is_err_and(|it| it.starts_with("a store differs from the outcome"))
     };
     assert!((0..30).any(is_caught));
+}
+
+/// Submits a choreographed saga with a hop in each store.
+fn submit_route(world: &World, model: &Arc<Model>) {
+    let mut parts = request(model, "one", Some("key"));
+    let fields = [("store", STORES[1]), ("type", "do"), ("key", "key")];
+    let fields = fields.into_iter().map(|(name, text)| (name.into(), text.into()));
+    parts.operations.push(Value::Map(fields.chain([undo()]).collect()));
+    parts.stores.push(STORES[1].into());
+    submit_parts(world, model, parts);
+}
+
+fn has_ended(model: &Model) -> bool {
+    model.row(&id("one")).is_some_and(|it| rows::outcome(&it).is_some())
+}
+
+/// Runs a script with and without a bug, which must violate the invariant.
+fn with_and_without(
+    (bug, invariant): (Bug, &str),
+    change: fn(&mut Model),
+    play: impl Fn(&mut World, &Arc<Model>) + Copy + Send + 'static,
+) {
+    script(Protocol::Route, change, play).unwrap();
+    let flawed = script(Protocol::Route, change, move |world, model| {
+        bug.plant();
+        play(world, model);
+    });
+    assert!(flawed.as_ref().is_err_and(|it| it.starts_with(invariant)), "{flawed:?}");
+}
+
+#[test]
+fn local_hops_publish_only_their_events() {
+    let play = |world: &mut World, model: &Arc<Model>| {
+        submit_route(world, model);
+        world.run_until("the end", |_| has_ended(model));
+        let bus = &model.state().bus;
+        assert_eq!((bus.messages(), bus.emitters("one").len()), (0, 2));
+    };
+    script(Protocol::Route, |it| it.has_own_bus = true, play).unwrap();
+}
+
+#[test]
+fn a_saga_with_local_hops_survives_a_crash_of_its_owner_at_any_moment() {
+    let run = |bug: Option<Bug>, ticks: u32| {
+        let play = move |world: &mut World, model: &Arc<Model>| {
+            bug.into_iter().for_each(Bug::plant);
+            submit_route(world, model);
+            world.run_until("the begin", |_| model.row(&id("one")).is_some());
+            world.run_for(TICK * ticks);
+            world.crash(0);
+            // The heir must not need a restart of the owner, or a second attempt.
+            world.run_for(3 * LEASE);
+            if !has_ended(model) {
+                world.network.fail("the saga has stopped".to_owned());
+            }
+        };
+        script(Protocol::Route, |it| (it.has_own_bus, it.processes) = (true, 2), play)
+    };
+    for ticks in 0..40 {
+        run(None, ticks).unwrap();
+    }
+    let flawed = run(Some(Bug::EndsBeforeEvents), 40);
+    assert!(flawed.as_ref().is_err_and(|it| it.starts_with("the events of")), "{flawed:?}");
+}
+
+#[test]
+fn the_slip_of_a_local_hop_that_cannot_start_goes_to_the_bus() {
+    let play = |world: &mut World, model: &Arc<Model>| {
+        submit_route(world, model);
+        world.run_until("the saga's locks", |_| model.row(&id("one")).is_some());
+        // The first hop gives up on its locks.
+        world.stall(0, true);
+        world.run_for(Duration::from_secs(2));
+        world.stall(0, false);
+        world.run_for(3 * LEASE);
+        if !has_ended(model) {
+            world.network.fail("the saga has stopped".to_owned());
+        }
+    };
+    let bug = (Bug::KeepsUnfinishedSlip, "the saga has stopped");
+    with_and_without(bug, |it| it.has_own_bus = true, play);
+}
+
+#[test]
+fn hops_do_not_skip_a_bus_that_other_journals_may_share() {
+    let play = |world: &mut World, model: &Arc<Model>| {
+        submit_route(world, model);
+        world.run_until("the first hop", |_| model.state().operations.contains_key("one:0"));
+        if model.state().bus.waiting().is_none() {
+            world.network.fail("only its owner has the slip".to_owned());
+        }
+    };
+    with_and_without((Bug::SkipsSharedBus, "only its owner has the slip"), |_| {}, play);
 }
 
 /// Stalls a process until another has released its locks, at each moment around its begin record.

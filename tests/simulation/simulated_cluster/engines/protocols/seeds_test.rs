@@ -71,8 +71,8 @@ fn run(protocol: Protocol, seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Re
 fn check_seeds(protocol: Protocol, happens: &[&str]) {
     let (first, count) = (first_seed(), from_environment("SEEDS"));
     let factor = if protocol == Protocol::Transaction { TRANSACTION_FACTOR } else { 1 };
-    let least =
-        if matches!(protocol, Protocol::Saga | Protocol::Eventual) { STEP_SEEDS_MIN } else { 0 };
+    let has_steps = matches!(protocol, Protocol::Saga | Protocol::Eventual | Protocol::Route);
+    let least = if has_steps { STEP_SEEDS_MIN } else { 0 };
     let seeds = first..first + count.unwrap_or(least.max(factor * sized(SEEDS.0, SEEDS.1)));
     let all = [happens, &["crashes", "adoptions", "lost calls of stores"]].concat();
     check(seeds, &all, |seed, is_traced| run(protocol, seed, None, is_traced));
@@ -124,7 +124,8 @@ fn streams_have_no_gaps_and_every_store_gets_every_event_in_order() {
 
 #[test]
 fn every_choreographed_saga_is_completed_or_compensated() {
-    check_seeds(Protocol::Route, &["compensate", "redeliveries", "separate journals"]);
+    let happens = ["compensate", "local hops", "redeliveries", "separate journals"];
+    check_seeds(Protocol::Route, &happens);
 }
 
 mod long {
