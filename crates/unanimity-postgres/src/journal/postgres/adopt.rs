@@ -291,8 +291,7 @@ async fn with_records(
     }
     let mut open = Vec::with_capacity(found.len());
     for one in found {
-        let stored = Arc::new(one.stored.clone());
-        let cached = CachedCoordination { stored, version: one.version };
+        let cached = CachedCoordination::loaded(one.stored.clone(), one.version);
         let later = records.remove(one.stored.request.id.as_str()).unwrap_or_default();
         let is_run = one.stored.request.is_workflow_run();
         if !is_run && i64::try_from(later.len() + 1) != Ok(one.version) {

@@ -53,7 +53,7 @@ async fn run(inner: &Inner) {
     let forward = async {
         let rejection = JournalError::unavailable(inner.label(), "it is open only for reading");
         loop {
-            let mut work = inner.queue.take(usize::MAX, Duration::ZERO).await;
+            let mut work = inner.queue.take(usize::MAX, Duration::ZERO, None).await;
             for request in work.requests.drain(..) {
                 // A request that cannot be sent is dropped, and reports a lost response.
                 drop(requests.send(match request {

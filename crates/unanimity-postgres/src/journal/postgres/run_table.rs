@@ -349,7 +349,7 @@ pub(crate) async fn read_inboxes(
                 return Ok(None);
             }
             stored.request = Arc::clone(&cached.stored.request);
-            *cached = CachedCoordination { stored: Arc::new(stored), version };
+            *cached = CachedCoordination::loaded(stored, version);
         }
         let bodies: Vec<&str> = get(found, COLUMN_COUNT)?;
         let records = bodies.into_iter().map(|body| row::json("workflow_records.body", body));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::events::EventColumns;
+use super::operations::{OperationColumns, OperationRows, ProgressColumns};
 use super::statement::{self, Composition, Parameter, Prepared};
 use super::tails::TailColumns;
 use super::validation::RowChange;
@@ -20,13 +21,12 @@ use crate::journal::postgres::error::{Connection, Result, StorageError};
 use crate::journal::postgres::run_table::RunColumns;
 use crate::journal::postgres::table::get;
 use crate::journal::postgres::values::{Timestamptz, text_array, token_array, without_nul};
-use crate::journal::progress::{Progress, error_message};
+use crate::journal::progress::error_message;
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::{Answer, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::request::CoordinationType;
-use crate::model::value::Value;
 use crate::protocol::lock_block::{is_ticket, ticket_in, tombstones_against};
 
 /// Up to this many changes, the function's own cost is a large part of a batch's.
@@ -83,7 +83,10 @@ pub(crate) async fn write(
         && !connection.is_pooled()
         && changes.iter().all(|change| change.stored.run.is_none());
     let mut batch = Batch { has_runs, has_only_runs, is_small, decisions, ..Batch::default() };
-    for RowChange { stored, .. } in changes.iter().filter(|it| it.before.is_none()) {
+    for RowChange { stored, operations, .. } in changes.iter().filter(|it| it.before.is_none()) {
+        if *operations == OperationRows::Missing {
+            batch.without_operations.push(stored.request.id.as_str());
+        }
         for tombstone in tombstones_against(&stored.request, stored.created_at) {
             batch.not_erased.extend([stored.request.id.to_string(), tombstone.to_string()]);
         }
@@ -154,6 +157,7 @@ struct Batch<'a> {
     begins: BeginColumns<'a>,
     buckets: Vec<i32>,
     not_erased: Vec<String>,
+    without_operations: Vec<&'a str>,
     /// The ids and the owners of the rows that may have been replaced.
     old_rows: (Vec<&'a str>, Vec<&'a str>),
     ticket_lock: Option<&'static str>,
@@ -162,8 +166,9 @@ struct Batch<'a> {
     changed: StateColumns<'a>,
     versions_before: Vec<i64>,
     records: RecordColumns<'a>,
+    /// The operations that are written with their begin, and those that follow it.
     operations: OperationColumns<'a>,
-    first_progress: ProgressColumns<'a>,
+    late_operations: OperationColumns<'a>,
     changed_progress: ProgressColumns<'a>,
     bytes: ByteColumns<'a>,
     events: EventColumns<'a>,
@@ -176,7 +181,7 @@ struct Batch<'a> {
     decisions: Option<&'a consensus_log::Columns>,
     runs: RunColumns<'a>,
     tails: TailColumns<'a>,
-    /// The coordinations that were open before the batch, and are now finished.
+    /// The coordinations that had records after their begin, and are now finished.
     ended: Vec<&'a str>,
     /// Whether a row changes in more than its version, its time and its summary of steps.
     has_new_state: bool,
@@ -233,29 +238,6 @@ struct RecordColumns<'a> {
     bodies: Vec<&'a str>,
 }
 
-/// Columns of an operation that are written once.
-#[derive(Default)]
-struct OperationColumns<'a> {
-    stores: Vec<&'a str>,
-    kinds: Vec<String>,
-    bodies: Vec<String>,
-    sequences: Vec<i32>,
-    retries_max: Vec<i64>,
-    created: Vec<Timestamptz>,
-}
-
-/// Columns that change with an operation's progress.
-#[derive(Default)]
-struct ProgressColumns<'a> {
-    coordinations: Vec<&'a str>,
-    ids: Vec<&'a str>,
-    states: Vec<&'static str>,
-    retries: Vec<i64>,
-    errors: Vec<Option<String>>,
-    executed: Vec<Option<Timestamptz>>,
-    completed: Vec<Option<Timestamptz>>,
-}
-
 fn json<T: serde::Serialize + ?Sized>(value: &T) -> Result<String> {
     serde_json::to_string(value).map_err(|error| invalid(&error))
 }
@@ -283,6 +265,11 @@ impl<'a> Batch<'a> {
                 let request = &*stored.request;
                 let columns = RequestColumns::of(request, true);
                 let columns = columns.map_err(|error| invalid(&error))?;
+                // Lists cannot read a request with binary data without these rows.
+                let has_bytes = columns.bytes.is_some();
+                if change.operations == OperationRows::WithBegin || change.is_last || has_bytes {
+                    self.operations.push(stored, columns.bodies);
+                }
                 if let Some(bytes) = columns.bytes {
                     self.bytes.ids.push(request.id.as_str());
                     self.bytes.contents.push(bytes);
@@ -290,8 +277,6 @@ impl<'a> Batch<'a> {
                 self.buckets.extend(buckets_of(request));
                 self.begins.push(change, (columns.operations, columns.metadata));
                 self.begun.push(stored, change.version, leaves_out_results)?;
-                self.operations.push(stored, columns.bodies);
-                self.first_progress.push(stored, None);
                 if request.kind == CoordinationType::EventSourcing && !self.is_moved {
                     self.events.push(stored)?;
                 }
@@ -299,7 +284,9 @@ impl<'a> Batch<'a> {
             Some(_) if change.is_tail => self.tails.push(change)?,
             Some(before) => {
                 self.has_new_state |= !has_same_state(before, stored);
-                self.ended.extend(change.is_ended().then_some(stored.request.id.as_str()));
+                if change.is_ended() && change.version_before > 1 {
+                    self.ended.push(stored.request.id.as_str());
+                }
                 self.versions_before.push(change.version_before);
                 if now().since(before.updated_at) >= REPLACED_AFTER {
                     self.old_rows.0.push(before.request.id.as_str());
@@ -307,7 +294,10 @@ impl<'a> Batch<'a> {
                 }
                 self.changed.push(stored, change.version, leaves_out_results)?;
                 // In two-phase commit, the operation results only arrive with the end record.
-                if change.is_ended() || !stored.steps.is_empty() {
+                let has_progress = change.is_ended() || !stored.steps.is_empty();
+                if change.is_last && change.operations != OperationRows::WithBegin {
+                    self.late_operations.push_encoded(stored)?;
+                } else if has_progress && change.operations != OperationRows::Missing {
                     self.changed_progress.push(stored, Some(before));
                 }
             }
@@ -326,11 +316,13 @@ impl<'a> Batch<'a> {
         let begun = self.begins.parameters(&self.begun);
         let changes = self.changed.parameters(&self.versions_before);
         let (records, progress) = (self.records.parameters(), self.changed_progress.parameters());
-        let operations = self.operations.parameters(&self.first_progress);
+        let operations = self.operations.parameters();
         let (has_begins, has_changes) = (!self.begun.ids.is_empty(), !self.changed.ids.is_empty());
         let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
         parts.add(!self.buckets.is_empty(), &statement::KEY_LOCKS, &[&self.buckets]);
         parts.add(!self.not_erased.is_empty(), &statement::NOT_ERASED, &[&self.not_erased]);
+        let new_ids = &self.without_operations;
+        parts.add(!new_ids.is_empty(), &statement::NO_OPERATIONS, &[new_ids]);
         let (old_ids, old_owners) = &self.old_rows;
         parts.add(!old_ids.is_empty(), &statement::SAME_OWNERS, &[old_ids, old_owners]);
         parts.add(self.deadline.is_some(), &statement::IN_TIME, &[&self.deadline]);
@@ -346,13 +338,15 @@ impl<'a> Batch<'a> {
             parts.add(has_changes && !is_continued, &statement::CHANGED, &changes);
             parts.add(has_changes && is_continued, &statement::CONTINUED, &few);
             parts.add(has_records, &statement::RECORDS, &records);
-            parts.add(has_begins, &statement::OPERATIONS, &operations);
-            parts.add(!self.changed_progress.ids.is_empty(), &statement::PROGRESS, &progress);
+            parts.add(!self.operations.is_empty(), &statement::OPERATIONS, &operations);
+            parts.add(!self.changed_progress.is_empty(), &statement::PROGRESS, &progress);
             parts.add(!self.ended.is_empty(), &statement::ENDED, &[&self.ended]);
         } else {
             let all = [&begun[..], &changes, &records, &operations, &progress].concat();
             parts.add(true, &statement::ANY_ROWS, &all);
         }
+        let late = &self.late_operations;
+        parts.add(!late.is_empty(), &statement::LATE_OPERATIONS, &late.parameters());
         parts.add(has_bytes, &statement::BYTES, &[&self.bytes.ids, &self.bytes.contents]);
         if let Some(decisions) = self.decisions {
             parts.add(true, &statement::DECISIONS, &decisions.parameters());
@@ -446,58 +440,6 @@ impl<'a> RecordColumns<'a> {
             self.kinds.push(row.kind);
             self.at.push(Timestamptz(row.at));
             self.bodies.push(&row.body);
-        }
-    }
-}
-
-impl<'a> OperationColumns<'a> {
-    #[rustfmt::skip]
-    fn parameters<'b>(&'b self, first: &'b ProgressColumns<'_>) -> [Parameter<'b>; 13] {
-        [
-            &first.coordinations, &first.ids, &self.stores, &self.kinds, &self.bodies,
-            &self.sequences, &self.retries_max, &self.created, &first.states, &first.retries,
-            &first.errors, &first.executed, &first.completed,
-        ]
-    }
-
-    fn push(&mut self, stored: &'a StoredCoordination, bodies: Vec<String>) {
-        let operations = stored.request.operations.iter().zip(bodies);
-        for (sequence, (operation, body)) in operations.enumerate() {
-            let retries_max = operation.body.get("max_retries").and_then(Value::as_int);
-            self.stores.push(operation.store.as_str());
-            self.kinds.push(without_nul(&operation.kind));
-            self.bodies.push(body);
-            self.sequences.push(i32::try_from(sequence).unwrap_or(i32::MAX));
-            self.retries_max.push(retries_max.unwrap_or(3));
-            self.created.push(Timestamptz(stored.created_at));
-        }
-    }
-}
-
-impl<'a> ProgressColumns<'a> {
-    #[rustfmt::skip]
-    fn parameters(&self) -> [Parameter<'_>; 7] {
-        [
-            &self.coordinations, &self.ids, &self.states, &self.retries, &self.errors,
-            &self.executed, &self.completed,
-        ]
-    }
-
-    /// Adds the operations whose progress has changed.
-    fn push(&mut self, stored: &'a StoredCoordination, before: Option<&StoredCoordination>) {
-        for (sequence, operation) in stored.request.operations.iter().enumerate() {
-            let progress = Progress::at(stored, sequence, operation);
-            let was = before.map(|before| Progress::at(before, sequence, operation));
-            if was.is_some_and(|was| was == progress) {
-                continue;
-            }
-            self.coordinations.push(stored.request.id.as_str());
-            self.ids.push(&operation.id);
-            self.states.push(progress.state);
-            self.retries.push(i64::from(progress.retry_count));
-            self.errors.push(progress.error_message.map(without_nul));
-            self.executed.push(progress.executed_at.map(Timestamptz));
-            self.completed.push(progress.completed_at.map(Timestamptz));
         }
     }
 }

@@ -4,6 +4,7 @@ pub(super) mod batch;
 pub(super) mod deadlines;
 pub(super) mod events;
 mod notices;
+pub(super) mod operations;
 pub(super) mod queue;
 pub(super) mod rewind;
 pub(super) mod silence;

@@ -144,15 +144,20 @@ impl Queue {
     }
 
     /// Waits for work and takes it. Records that no caller is waiting for may be held back for
-    /// `lazy_wait`.
-    pub(crate) async fn take(&self, batch_max: usize, lazy_wait: Duration) -> Work {
+    /// `lazy_wait`. At `until`, it returns whatever there is.
+    pub(crate) async fn take(
+        &self,
+        batch_max: usize,
+        lazy_wait: Duration,
+        until: Option<Instant>,
+    ) -> Work {
         loop {
             let due = {
                 let mut waiting = lock(&self.waiting);
                 let is_bookkeeping =
                     waiting.appends.iter().all(|it| dispatcher::kind_of(&it.append.id).is_some());
                 let wait = if is_bookkeeping { lazy_wait.max(BOOKKEEPING_WAIT) } else { lazy_wait };
-                let due = waiting.oldest.map(|oldest| oldest + wait);
+                let due = waiting.oldest.map(|oldest| oldest + wait).into_iter().chain(until).min();
                 let is_needed = due.is_some_and(|due| due <= Instant::now())
                     || waiting.shut.is_some()
                     || !waiting.requests.iter().all(|(_, it)| it.may_overtake(is_bookkeeping));

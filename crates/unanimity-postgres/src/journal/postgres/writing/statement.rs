@@ -23,7 +23,7 @@ pub(crate) type Parameter<'a> = &'a (dyn ToSql + Sync);
 pub(crate) struct Part {
     name: &'static str,
     /// The query for the WITH clause, or empty.
-    clause: &'static str,
+    pub(super) clause: &'static str,
     /// The expression for the SELECT list, or empty. `$!` reports a conflict.
     result: &'static str,
     /// Whether [`Composition::has_single_rows`] applies to its arrays.
@@ -56,6 +56,14 @@ pub(crate) const KEY_LOCKS: Part = Part::call(
 pub(crate) const NOT_ERASED: Part = Part::call(
     "not_erased",
     "CASE WHEN EXISTS (SELECT FROM coordination_transactions \
+     WHERE coordination_id = ANY($1::text[])) THEN $! END",
+);
+
+/// Takes the ids of new requests whose operations follow later. These must not meet the rows of a
+/// coordination that was removed by hand.
+pub(crate) const NO_OPERATIONS: Part = Part::call(
+    "no_operations",
+    "CASE WHEN EXISTS (SELECT FROM coordination_operations \
      WHERE coordination_id = ANY($1::text[])) THEN $! END",
 );
 
@@ -127,15 +135,29 @@ pub(crate) const CONTINUED: Part = Part {
     may_be_single: true,
 };
 
-pub(crate) const OPERATIONS: Part = Part::clause(
-    "operations",
-    "INSERT INTO coordination_operations (coordination_id, operation_id, store_name, \
-     operation_type, operation_data, sequence_number, max_retries, created_at, state, retry_count, \
-     error_message, executed_at, completed_at) \
-     SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[]), unnest($4::text[]), \
-     unnest($5::text[])::json, unnest($6::int[]), unnest($7::bigint[]), unnest($8::timestamptz[]), \
-     unnest($9::text[]), unnest($10::bigint[]), unnest($11::text[]), unnest($12::timestamptz[]), \
-     unnest($13::timestamptz[])",
+macro_rules! insert_operations {
+    () => {
+        "INSERT INTO coordination_operations (coordination_id, operation_id, store_name, \
+         operation_type, operation_data, sequence_number, max_retries, created_at, state, \
+         retry_count, error_message, executed_at, completed_at) SELECT unnest($1::text[]), \
+         unnest($2::text[]), unnest($3::text[]), unnest($4::text[]), unnest($5::text[])::json, \
+         unnest($6::int[]), unnest($7::bigint[]), unnest($8::timestamptz[]), unnest($9::text[]), \
+         unnest($10::bigint[]), unnest($11::text[]), unnest($12::timestamptz[]), \
+         unnest($13::timestamptz[])"
+    };
+}
+
+pub(crate) const OPERATIONS: Part = Part::clause("operations", insert_operations!());
+
+/// For rows that may exist. It has no result, so it runs once their coordinations are locked.
+pub(crate) const LATE_OPERATIONS: Part = Part::clause(
+    "late_operations",
+    concat!(
+        insert_operations!(),
+        " ON CONFLICT (coordination_id, operation_id) DO UPDATE SET state = excluded.state, \
+         retry_count = excluded.retry_count, error_message = excluded.error_message, \
+         executed_at = excluded.executed_at, completed_at = excluded.completed_at"
+    ),
 );
 
 pub(crate) const PROGRESS: Part = Part::clause(

@@ -224,10 +224,7 @@ pub(crate) async fn lock(
     let mut rows = rows.iter().map(StoredRow::read).collect::<Result<Vec<_>>>()?;
     restore_results(connection, &mut rows).await?;
     for StoredRow { stored, version, .. } in rows {
-        view.insert(
-            stored.request.id.clone(),
-            CachedCoordination { stored: Arc::new(stored), version },
-        );
+        view.insert(stored.request.id.clone(), CachedCoordination::loaded(stored, version));
     }
     let mut queues: Vec<_> =
         ids.iter().filter(|id| is_queue(id)).filter_map(|id| view.remove(*id)).collect();

@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::operations::OperationRows;
 use super::tails;
 use crate::journal::postgres::table::StoredRow;
 use crate::journal::queue::Pending;
@@ -24,6 +25,14 @@ pub(crate) struct CachedCoordination {
     pub(crate) stored: Arc<StoredCoordination>,
     /// The number of records of the coordination.
     pub(crate) version: i64,
+    pub(crate) operations: OperationRows,
+}
+
+impl CachedCoordination {
+    /// The copy of a row that has just been read.
+    pub(crate) fn loaded(stored: StoredCoordination, version: i64) -> Self {
+        Self { operations: OperationRows::of_loaded(&stored), stored: Arc::new(stored), version }
+    }
 }
 
 /// The coordinations that this process may write records for.
@@ -46,6 +55,8 @@ pub(crate) struct RowChange {
     /// The number of records before the change.
     pub(crate) version_before: i64,
     pub(crate) version: i64,
+    /// The rows of `coordination_operations` before the change, or after a begin.
+    pub(crate) operations: OperationRows,
     pub(crate) begun_by: InstanceId,
     pub(crate) begun_epoch: u32,
     /// The identities of the stores, from the begin record.
@@ -58,6 +69,8 @@ pub(crate) struct RowChange {
     pub(crate) messages: Vec<Arc<Message>>,
     /// Whether it only appends to the tail of a queue, and leaves the row as it is.
     pub(crate) is_tail: bool,
+    /// Whether the coordination is finished, or another process's, after the change.
+    pub(crate) is_last: bool,
     /// For a tail: the location of the row, if it is known.
     pub(crate) place: Option<String>,
 }
@@ -84,6 +97,7 @@ impl RowChange {
         let (version_before, version, records) = (0, 1, Vec::new());
         Self {
             stored,
+            operations: OperationRows::WithBegin,
             before: None,
             version_before,
             version,
@@ -94,6 +108,7 @@ impl RowChange {
             run_records: Vec::new(),
             messages: Vec::new(),
             is_tail: false,
+            is_last: false,
             place: None,
         }
     }
@@ -102,7 +117,8 @@ impl RowChange {
         let before = Arc::clone(&existing.stored);
         let version = existing.version;
         let begun = Self::begin((*before).clone());
-        Self { before: Some(before), version_before: version, version, ..begun }
+        let operations = existing.operations;
+        Self { before: Some(before), version_before: version, version, operations, ..begun }
     }
 
     fn add(&mut self, append: &Append) -> Result<(), serde_json::Error> {
@@ -177,6 +193,7 @@ impl<'a> Validator<'a> {
         for change in &mut self.changes {
             change.is_tail =
                 !are_locked && change.before.as_deref().is_some_and(tails::may_have_tail);
+            change.is_last = change.is_ended() || change.stored.owner != *self.own;
         }
         self.changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
         self.changes
@@ -207,7 +224,8 @@ impl<'a> Validator<'a> {
         }
         if let Some(stored) = fold::from_begin(append.at, &append.record) {
             self.by_id.insert(append.id.clone(), self.changes.len());
-            self.changes.push(RowChange { stores: stores.clone(), ..RowChange::begin(stored) });
+            let (stores, operations) = (stores.clone(), OperationRows::of_new(&stored));
+            self.changes.push(RowChange { operations, stores, ..RowChange::begin(stored) });
         }
         Answer::Recorded
     }

@@ -17,6 +17,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::batch;
 use super::batch::{Statements, Written};
 use super::deadlines::LATE;
+use super::operations::{self, MissingOperations};
 use super::queue::{Request, Work};
 use super::rewind::{self, LastCommit};
 use super::tails::{self, RecentQueues};
@@ -64,6 +65,7 @@ pub(crate) struct Writer<'a> {
     streams: UnboundedSender<Box<dyn Query>>,
     view: View,
     queues: RecentQueues,
+    missing: MissingOperations,
     /// Coordinations that may have changed in the database. They are reloaded before the next
     /// validation.
     stale: HashSet<CoordinationId>,
@@ -98,6 +100,7 @@ impl<'a> Writer<'a> {
             streams,
             view: View::default(),
             queues: RecentQueues::default(),
+            missing: MissingOperations::new(inner.options.lazy_wait_max),
             stale: HashSet::new(),
             undriven: Undriven::default(),
             may_have_written: false,
@@ -128,13 +131,19 @@ impl<'a> Writer<'a> {
             if work.is_last {
                 return;
             }
+            if self.backoff.is_none() {
+                self.write_operations().await;
+            }
         }
     }
 
     async fn next_work(&self) -> Work {
         let options = &self.inner.options;
         match &self.backoff {
-            None => self.inner.queue.take(options.batch_size_max, options.lazy_wait_max).await,
+            None => {
+                let (most, until) = (options.batch_size_max, self.missing.due());
+                self.inner.queue.take(most, options.lazy_wait_max, until).await
+            }
             Some(backoff) => {
                 self.inner.queue.pause(backoff.retry_at).await;
                 self.inner.queue.take_now(usize::MAX)
@@ -182,6 +191,24 @@ impl<'a> Writer<'a> {
                     return self.back_off(&error);
                 }
             }
+        }
+    }
+
+    /// Writes the operations of the coordinations that have been open for long enough.
+    async fn write_operations(&mut self) {
+        let ids = self.missing.take_due();
+        if !ids.is_empty()
+            && self.probe().await.is_ok()
+            && let Some((connection, _)) = &self.connection
+            && let Err(error) = operations::write(connection, &mut self.view, &ids).await
+        {
+            // The next attempt finds out whether the journal is unavailable.
+            let error = error.at(self.inner.label());
+            tracing::debug!(%error, "could not write the operations of open coordinations");
+            self.connection = None;
+        }
+        for id in &ids {
+            self.missing.review(&self.view, id);
         }
     }
 
@@ -510,8 +537,8 @@ impl<'a> Writer<'a> {
             self.view.remove(id);
         }
         for found in rows {
-            let (stored, version) = (Arc::new(found.stored), found.version);
-            self.view.insert(stored.request.id.clone(), CachedCoordination { stored, version });
+            let id = found.stored.request.id.clone();
+            self.view.insert(id, CachedCoordination::loaded(found.stored, found.version));
         }
         Ok(())
     }
@@ -519,7 +546,7 @@ impl<'a> Writer<'a> {
     /// Applies the committed changes to the view, and hands this process's runs their messages.
     fn update_view(&mut self, changes: Vec<RowChange>) {
         for change in changes {
-            let RowChange { stored, version, messages, .. } = change;
+            let RowChange { stored, version, messages, operations, .. } = change;
             let id = stored.request.id.clone();
             if change.before.is_none() {
                 self.undriven.remove(&id);
@@ -532,7 +559,8 @@ impl<'a> Writer<'a> {
                 let first = run.messages - messages.len() as u64;
                 self.inner.queue.listener.messages_written(&id, first, messages);
             }
-            self.view.insert(id, CachedCoordination { stored: Arc::new(stored), version });
+            let stored = Arc::new(stored);
+            self.view.insert(id, CachedCoordination { stored, version, operations });
         }
     }
 
@@ -571,6 +599,7 @@ impl<'a> Writer<'a> {
     fn remove_finished(&mut self, batch: &[&Pending]) {
         for id in batch.iter().flat_map(|pending| ids_of(&pending.append)) {
             self.evict_unless_own(&id);
+            self.missing.review(&self.view, &id);
         }
     }
 
@@ -790,6 +819,7 @@ impl<'a> Writer<'a> {
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {
             self.view.insert(open.id.clone(), existing);
+            self.missing.review(&self.view, &open.id);
             open_coordinations.push(open);
         }
         Ok(open_coordinations)
@@ -903,6 +933,7 @@ mod tests {
             view: View::default(),
             stale: HashSet::new(),
             queues: RecentQueues::default(),
+            missing: MissingOperations::new(Duration::ZERO),
             undriven: Undriven::default(),
             may_have_written: false,
             batch: Vec::new(),
