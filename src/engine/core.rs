@@ -413,9 +413,9 @@ impl AnswerSink for JournalListener {
         }
     }
 
-    fn events_appended(&self, _through: u64) {
+    fn events_appended(&self, through: u64) {
         if let Some(core) = self.0.upgrade() {
-            core.signals.appended.notify_waiters();
+            core.signals.events_appended(through);
         }
     }
 

@@ -21,7 +21,7 @@ mod run;
 pub(crate) use handle::{is_projection, list_parked};
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -58,7 +58,11 @@ const STOPPED: u64 = i64::MAX as u64;
 #[derive(Default)]
 pub(crate) struct Signals {
     /// Signals new events, or a restarted projection.
-    pub(crate) appended: Notify,
+    appended: Notify,
+    /// Signals a change that somebody may be waiting for, so that no projection gathers events.
+    awaited: Notify,
+    /// The position of this process's last event whose caller does not wait for projections.
+    unawaited: AtomicU64,
     /// Signals that the position of another process's projection must be read.
     moved_elsewhere: Notify,
     /// Whether the shared watcher for changes by other processes is running.
@@ -75,8 +79,17 @@ impl Signals {
         if self.is_watched.load(Ordering::Relaxed) { WATCHED_INTERVAL } else { POLL_INTERVAL }
     }
 
+    /// Reports that events exist up to this position.
+    pub(crate) fn events_appended(&self, through: u64) {
+        if self.unawaited.load(Ordering::Relaxed) != through {
+            self.awaited.notify_waiters();
+        }
+        self.appended.notify_waiters();
+    }
+
     /// Makes all tasks read the journal.
     pub(crate) fn wake_all(&self) {
+        self.awaited.notify_waiters();
         self.appended.notify_waiters();
         self.moved_elsewhere.notify_waiters();
     }
@@ -196,6 +209,11 @@ impl EngineState {
     pub(crate) fn await_projections(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key) else { return };
         if let Some(through) = entry.events_through {
+            if entry.machine.awaits_response() {
+                core.signals.awaited.notify_waiters();
+            } else {
+                core.signals.unawaited.store(through, Ordering::Relaxed);
+            }
             if entry.origin.is_projection {
                 // The projections may be waiting for the very call that has made this request.
                 let outcome = entry.machine.outcome();

@@ -30,6 +30,9 @@ const PAGE: usize = 256;
 /// How often the position is saved while more events are pending. A service that starts later
 /// repeats the events after the saved position.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long after a poll the events that nobody waits for gather for the next one. A poll costs the
+/// journal more than an append.
+const GATHER_INTERVAL: Duration = Duration::from_millis(10);
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a paused store's projection checks whether it may continue.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,10 +89,13 @@ impl Projector {
         loop {
             let signals = Arc::clone(&self.signals);
             let (woken, moved) = (signals.appended.notified(), signals.moved_elsewhere.notified());
-            tokio::pin!(woken, moved);
+            let awaited = signals.awaited.notified();
+            tokio::pin!(woken, moved, awaited);
             // Register before reading the journal, so that no signal is missed.
             woken.as_mut().enable();
             moved.as_mut().enable();
+            awaited.as_mut().enable();
+            let gathered_at = Instant::now() + GATHER_INTERVAL;
             if !self.is_running() {
                 return;
             }
@@ -107,7 +113,10 @@ impl Projector {
             }
             tokio::select! {
                 biased;
-                () = woken, if !self.is_elsewhere => {}
+                () = woken, if !self.is_elsewhere => {
+                    // The timeout is the usual case.
+                    let _ = tokio::time::timeout_at(gathered_at, awaited).await;
+                }
                 () = moved, if self.is_elsewhere => {}
                 () = tokio::time::sleep(signals.max_wait()) => {}
             }

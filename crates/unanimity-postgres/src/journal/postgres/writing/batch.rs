@@ -145,7 +145,9 @@ async fn write_batch<'a>(
     if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::TAILS)) {
         written.tails = get(row, column)?;
     }
-    if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::EVENTS)) {
+    let of_events = [&statement::EVENTS, &statement::ONE_EVENT];
+    let column = of_events.into_iter().find_map(|it| composition.column_of(it));
+    if let Some((row, column)) = rows.first().zip(column) {
         written.appended = batch.events.answers(&get::<Vec<i64>>(row, column)?)?;
     }
     Ok(written)
@@ -185,6 +187,8 @@ struct Batch<'a> {
     ended: Vec<&'a str>,
     /// Whether a row changes in more than its version, its time and its summary of steps.
     has_new_state: bool,
+    /// Whether a begin comes with further records of its coordination.
+    has_begun_records: bool,
 }
 
 /// Binary data stored outside the JSON, for the few coordinations that have any.
@@ -275,6 +279,7 @@ impl<'a> Batch<'a> {
                     self.bytes.contents.push(bytes);
                 }
                 self.buckets.extend(buckets_of(request));
+                self.has_begun_records |= !change.records.is_empty();
                 self.begins.push(change, (columns.operations, columns.metadata));
                 self.begun.push(stored, change.version, leaves_out_results)?;
                 if request.kind == CoordinationType::EventSourcing && !self.is_moved {
@@ -327,7 +332,10 @@ impl<'a> Batch<'a> {
         parts.add(!old_ids.is_empty(), &statement::SAME_OWNERS, &[old_ids, old_owners]);
         parts.add(self.deadline.is_some(), &statement::IN_TIME, &[&self.deadline]);
         let has_records = !self.records.ids.is_empty();
-        if (self.has_only_runs && !has_records || self.is_small && !has_events) && !has_bytes {
+        // The rows of a rejected append are deleted before the clauses without a result run.
+        let needs_function =
+            has_bytes || has_events && (self.has_begun_records || !self.operations.is_empty());
+        if (self.has_only_runs && !has_records || self.is_small) && !needs_function {
             let (changed, known) = (&self.changed, &self.versions_before);
             let few: [Parameter<'_>; 5] =
                 [&changed.ids, known, &changed.versions, &changed.updated, &changed.steps];
@@ -354,7 +362,7 @@ impl<'a> Batch<'a> {
         self.runs.add_to(&mut parts);
         // These block other writers until the commit, so they come last.
         parts.add(!self.tails.is_empty(), &statement::TAILS, &self.tails.parameters());
-        parts.add(has_events, &statement::EVENTS, &self.events.parameters());
+        self.events.add_to(&mut parts, self.is_small);
         parts
     }
 }

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 
 use tokio_postgres::types::ToSql;
 
+use super::statement::{self, Composition};
 use crate::journal::postgres::error::{Result, StorageError};
 use crate::journal::postgres::values::Timestamptz;
 use crate::journal::{Answer, StoredCoordination};
@@ -90,8 +91,17 @@ impl<'a> EventColumns<'a> {
         (sql_index, true)
     }
 
+    /// Adds the parts that append the events. Plain clauses are cheaper for a single event, unless
+    /// they are planned each time.
+    pub(crate) fn add_to<'b>(&'b self, parts: &mut Composition<'b>, keeps_plans: bool) {
+        let is_single = keeps_plans && self.kinds.len() == 1;
+        parts.add(is_single, &statement::COUNTED, &[&self.streams, &self.expected]);
+        let part = if is_single { &statement::ONE_EVENT } else { &statement::EVENTS };
+        parts.add(!self.is_empty(), part, &self.parameters());
+    }
+
     /// The parameters, in the order of the function's arguments.
-    pub(crate) fn parameters(&self) -> [&(dyn ToSql + Sync); PARAMETERS] {
+    fn parameters(&self) -> [&(dyn ToSql + Sync); PARAMETERS] {
         [
             &self.names,
             &self.begun,

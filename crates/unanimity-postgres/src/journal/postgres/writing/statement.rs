@@ -227,6 +227,32 @@ pub(crate) const TAILS: Part = Part::call(
 
 pub(crate) const EVENTS: Part = Part::call("events", "unanimity_journal_append_events($*)");
 
+/// Like [`EVENTS`], for a single event. If the counter is still that of the statement's snapshot,
+/// nothing has been appended since, so the snapshot has the stream's version. Otherwise, or if that
+/// is not the expected one, the function decides.
+pub(crate) const ONE_EVENT: Part = Part {
+    name: "one_event",
+    clause: "INSERT INTO coordination_events (global_position, stream_id, version, event_type, \
+         data, metadata, coordination_id, recorded_at) \
+         SELECT last_position, ($4::text[])[1], version + 1, ($8::text[])[1], \
+         ($9::text[])[1]::json, ($10::text[])[1]::json, ($1::text[])[1], ($2::timestamptz[])[1] \
+         FROM counted RETURNING global_position",
+    result: "coalesce((SELECT ARRAY[global_position, 0] FROM one_event), \
+         unanimity_journal_append_events($*))",
+    may_be_single: false,
+};
+
+/// Precedes [`ONE_EVENT`], and takes the streams and the expected versions.
+pub(crate) const COUNTED: Part = Part::clause(
+    "counted",
+    "UPDATE coordination_event_counter c SET last_position = c.last_position + 1 \
+     FROM (SELECT coalesce((SELECT version FROM coordination_events \
+         WHERE stream_id = ($1::text[])[1] ORDER BY version DESC LIMIT 1), 0) AS version OFFSET 0) s \
+     WHERE ($2::bigint[])[1] IN (-1, s.version) \
+     AND c.last_position = (SELECT last_position FROM coordination_event_counter) \
+     RETURNING c.last_position, s.version",
+);
+
 /// A statement that is being composed.
 #[derive(Default)]
 pub(crate) struct Composition<'a> {
