@@ -121,11 +121,23 @@ def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
     )
 
 
-def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: bool) -> Workload:
-    is_full, suffix = layout == "full", ", one key" if is_hot else ""
+_CELLS = {
+    "": ("", "a key per caller"),
+    "hot": (", one key", "one key"),
+    "new": (", new keys", "a new key for every request"),
+    "follower": (", at a follower", "a key per caller, at a Raft follower"),
+    "spread": (", three processes", "one key, with callers in three processes"),
+}
+"""What each cell of a deployment adds to the names of its subjects, and to its title."""
+
+
+def _deployment(layout: str, cell: str, goals: dict[int, float | None]) -> Workload:
+    is_full, (suffix, keys) = layout == "full", _CELLS[cell]
+    servers = "PostgreSQL, ZooKeeper and Raft" if is_full else "PostgreSQL"
+    role = "is a follower among" if cell == "follower" else "leads"
     locks = "kazoo's `Lock`" if is_full else "advisory locks"
     setups = {
-        _OURS: "the service's node leads three Raft nodes" if is_full else "",
+        _OURS: f"the service's node {role} three Raft nodes" if is_full else "",
         _BY_HAND: f"asyncpg runs three statements on a pool of 20 connections, under {locks}",
     }
     cpu = " The CPU time includes all Raft nodes, but not ZooKeeper." if is_full else ""
@@ -135,13 +147,17 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
             "lock requests are pipelined on one ZooKeeper session, and are sent together with the "
             "begin record. Callers do not wait for the last record, or for the release"
         )
+        setups["tuned, with Raft"] = (
+            "the same, but it also proposes each decision to three Raft nodes, while it writes it"
+        )
+    peer = ("tuned" if is_full else _BY_HAND) + suffix
     return Workload(
-        f"deployment-{layout}{'-hot' if is_hot else ''}",
-        f"`coordinate_transaction` on {servers}, {'one key' if is_hot else 'a key per caller'}",
+        f"deployment-{layout}{cell and '-'}{cell}",
+        f"`coordinate_transaction` on {servers}, {keys}",
         tuple(Subject(name + suffix, "cases.deployment", how) for name, how in setups.items()),
         callers=tuple(goals),
         server="database and zookeeper" if is_full else "database",
-        relative_goals={_BY_HAND + suffix: goals},
+        relative_goals={peer: {callers: it for callers, it in goals.items() if it}},
         warm_up=2,
         note="A transaction increments a key in two Python stores. The scripts do not recover "
         f"after a crash. Their locks end with their process, and have no fencing tokens.{cpu}",
@@ -149,10 +165,15 @@ def _deployment(layout: str, servers: str, goals: dict[int, float], *, is_hot: b
 
 
 WORKLOADS = (
-    _deployment("full", "PostgreSQL, ZooKeeper and Raft", {1: 2, 64: 5}, is_hot=False),
-    _deployment("full", "PostgreSQL, ZooKeeper and Raft", {64: 1.5}, is_hot=True),
-    _deployment("postgres", "PostgreSQL", {1: 0.8, 64: 2}, is_hot=False),
-    _deployment("postgres", "PostgreSQL", {64: 0.6}, is_hot=True),
+    _deployment("full", "", {1: 0.7, 64: 1.2}),
+    _deployment("full", "hot", {64: 1.5}),
+    _deployment("full", "new", {1: 0.5, 64: 1.1}),
+    _deployment("full", "follower", {1: None, 64: None}),
+    _deployment("full", "spread", {64: None}),
+    _deployment("postgres", "", {1: 0.9, 64: 3}),
+    _deployment("postgres", "hot", {64: 1.5}),
+    _deployment("postgres", "new", {1: 0.7, 64: 2.5}),
+    _deployment("postgres", "spread", {64: None}),
     Workload(
         "deployment-types",
         "The five coordination types on PostgreSQL, ZooKeeper and Raft",
@@ -172,6 +193,7 @@ WORKLOADS = (
         ),
         callers=(1, 64),
         server="database and zookeeper",
+        relative_goals={("choreographed saga", "orchestrated saga"): {1: 0.7, 64: 0.7}},
         warm_up=1,
         note="Three processes each run a service and a Raft node, and the callers are in the "
         'leader. Each caller has a separate key or stream, and requests "strong" consistency. The '
@@ -206,6 +228,7 @@ WORKLOADS = (
         ),
         callers=(1, 64),
         server="database",
+        relative_goals={"eventsourcing, functions": {1: 0.7, 64: 5}},
         note="Each caller has a separate stream, and both systems check its expected version.",
     ),
     Workload(

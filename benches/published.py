@@ -11,6 +11,7 @@ from plan import WORKLOADS, Workload
 
 FEW = 1
 MANY = 64
+_WITHOUT_RAFT_PEER = ("unanimity", "by hand", "tuned")
 
 
 def _part(name: str, *subjects: str, callers: tuple[int, ...] = (FEW, MANY)) -> Workload:
@@ -23,8 +24,10 @@ def _part(name: str, *subjects: str, callers: tuple[int, ...] = (FEW, MANY)) -> 
 
 SECTIONS = {
     "The original deployment": (
-        _part("deployment-full"),
-        _part("deployment-full-hot", callers=(MANY,)),
+        _part("deployment-full", *_WITHOUT_RAFT_PEER),
+        _part(
+            "deployment-full-hot", *(f"{it}, one key" for it in _WITHOUT_RAFT_PEER), callers=(MANY,)
+        ),
         _part("deployment-postgres"),
         _part("deployment-postgres-hot", callers=(MANY,)),
         _part("deployment-types"),

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from cases.deployment_locks import PipelinedLocks
+from unanimity import RaftConsensusService
 
 Operations = list[dict[str, Any]]
 
@@ -125,10 +126,17 @@ class PlainScript(_Script):
 class TunedScript(_Script):
     """Waits for two round trips: the locks together with the begin, and the decision."""
 
-    def __init__(self, stores: Mapping[str, Any], connection: Any, locks: PipelinedLocks) -> None:
-        """Take one asyncpg connection, and one ZooKeeper session."""
+    def __init__(
+        self,
+        stores: Mapping[str, Any],
+        connection: Any,
+        locks: PipelinedLocks,
+        node: RaftConsensusService | None,
+    ) -> None:
+        """Take one asyncpg connection, one ZooKeeper session, and possibly a Raft node."""
         super().__init__(stores, connection)
         self._locks, self._loop = locks, asyncio.get_running_loop()
+        self._node = node
         self._begun: dict[str, str] = {}
         self._decided: list[str] = []
         self._ended: list[str] = []
@@ -159,7 +167,11 @@ class TunedScript(_Script):
         await begun
         await self._prepare(id, operations)
         self._decided.append(id)
-        await self._next_write()
+        decided = self._next_write()
+        # The proposal overlaps the write, so it adds no round trip.
+        if self._node and not await self._node.propose_coordination_decision(id, "COMMIT", {}):
+            raise RuntimeError("the cluster has not decided")
+        await decided
         await self._commit(id)
         self._ended.append(id)
         self._locks.release(nodes)
