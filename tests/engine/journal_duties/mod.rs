@@ -11,6 +11,7 @@ mod claim_list;
 mod claims;
 mod postgres;
 mod postgres_lost;
+mod postgres_operations;
 mod postgres_owners;
 mod postgres_queues;
 mod run_claims;
