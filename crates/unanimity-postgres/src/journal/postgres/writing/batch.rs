@@ -11,7 +11,7 @@ use futures_util::future::join;
 
 use super::events::EventColumns;
 use super::operations::{OperationColumns, OperationRows, ProgressColumns};
-use super::statement::{self, Composition, Parameter, Prepared};
+use super::statement::{self, Column, Composition, Prepared};
 use super::tails::TailColumns;
 use super::validation::RowChange;
 use crate::base::clock::now;
@@ -337,20 +337,21 @@ impl<'a> Batch<'a> {
             has_bytes || has_events && (self.has_begun_records || !self.operations.is_empty());
         if (self.has_only_runs && !has_records || self.is_small) && !needs_function {
             let (changed, known) = (&self.changed, &self.versions_before);
-            let few: [Parameter<'_>; 5] =
+            let few: [&dyn Column; 5] =
                 [&changed.ids, known, &changed.versions, &changed.updated, &changed.steps];
             let is_continued = self.has_only_runs && !self.has_new_state;
             parts.has_single_rows =
                 [&self.begun.ids, &changed.ids, &self.records.ids].iter().all(|it| it.len() <= 1);
-            parts.add(has_begins, &statement::BEGUN, &begun);
-            parts.add(has_changes && !is_continued, &statement::CHANGED, &changes);
-            parts.add(has_changes && is_continued, &statement::CONTINUED, &few);
-            parts.add(has_records, &statement::RECORDS, &records);
+            parts.add_rows(has_begins, &statement::BEGUN, &begun);
+            parts.add_rows(has_changes && !is_continued, &statement::CHANGED, &changes);
+            parts.add_rows(has_changes && is_continued, &statement::CONTINUED, &few);
+            parts.add_rows(has_records, &statement::RECORDS, &records);
             parts.add(!self.operations.is_empty(), &statement::OPERATIONS, &operations);
             parts.add(!self.changed_progress.is_empty(), &statement::PROGRESS, &progress);
             parts.add(!self.ended.is_empty(), &statement::ENDED, &[&self.ended]);
         } else {
-            let all = [&begun[..], &changes, &records, &operations, &progress].concat();
+            let rows = [&begun[..], &changes, &records].concat().into_iter().map(Column::array);
+            let all: Vec<_> = rows.chain(operations).chain(progress).collect();
             parts.add(true, &statement::ANY_ROWS, &all);
         }
         let late = &self.late_operations;
@@ -369,7 +370,7 @@ impl<'a> Batch<'a> {
 
 impl<'a> BeginColumns<'a> {
     #[rustfmt::skip]
-    fn parameters<'b>(&'b self, state: &'b StateColumns<'_>) -> [Parameter<'b>; 24] {
+    fn parameters<'b>(&'b self, state: &'b StateColumns<'_>) -> [&'b dyn Column; 24] {
         [
             &state.ids, &self.kinds, &self.stores, &self.operations, &state.names,
             &self.consistencies, &self.metadata, &self.created, &state.updated, &state.completed,
@@ -397,7 +398,7 @@ impl<'a> BeginColumns<'a> {
 
 impl<'a> StateColumns<'a> {
     #[rustfmt::skip]
-    fn parameters<'b>(&'b self, versions_before: Parameter<'b>) -> [Parameter<'b>; 15] {
+    fn parameters<'b>(&'b self, versions_before: &'b dyn Column) -> [&'b dyn Column; 15] {
         [
             &self.ids, versions_before, &self.versions, &self.names, &self.updated,
             &self.completed, &self.errors, &self.owners, &self.epochs, &self.decisions,
@@ -434,7 +435,7 @@ impl<'a> StateColumns<'a> {
 
 impl<'a> RecordColumns<'a> {
     #[rustfmt::skip]
-    fn parameters(&self) -> [Parameter<'_>; 6] {
+    fn parameters(&self) -> [&dyn Column; 6] {
         [
             &self.ids, &self.versions, &self.epochs, &self.kinds, &self.at, &self.bodies,
         ]

@@ -95,7 +95,9 @@ impl<'a> EventColumns<'a> {
     /// they are planned each time.
     pub(crate) fn add_to<'b>(&'b self, parts: &mut Composition<'b>, keeps_plans: bool) {
         let is_single = keeps_plans && self.kinds.len() == 1;
-        parts.add(is_single, &statement::COUNTED, &[&self.streams, &self.expected]);
+        if is_single {
+            parts.add(true, &statement::COUNTED, &[&self.streams[0], &self.expected[0]]);
+        }
         let part = if is_single { &statement::ONE_EVENT } else { &statement::EVENTS };
         parts.add(!self.is_empty(), part, &self.parameters());
     }

@@ -19,12 +19,30 @@ const PREPARED_MAX: usize = 128;
 
 pub(crate) type Parameter<'a> = &'a (dyn ToSql + Sync);
 
+/// The values of one column, for any number of rows.
+pub(crate) trait Column {
+    fn array(&self) -> Parameter<'_>;
+    /// The value of the only row.
+    fn scalar(&self) -> Parameter<'_>;
+}
+
+impl<T: ToSql + Sync> Column for Vec<T> {
+    fn array(&self) -> Parameter<'_> {
+        self
+    }
+
+    fn scalar(&self) -> Parameter<'_> {
+        &self[0]
+    }
+}
+
 /// A part of a statement. Its placeholders start at `$1`, and `$*` stands for all of them.
 pub(crate) struct Part {
     name: &'static str,
     /// The query for the WITH clause, or empty.
     pub(super) clause: &'static str,
-    /// The expression for the SELECT list, or empty. `$!` reports a conflict.
+    /// The expression for the SELECT list, or empty. `$!` reports a conflict, and `$#` is the
+    /// number of rows in the parameters.
     result: &'static str,
     /// Whether [`Composition::has_single_rows`] applies to its arrays.
     may_be_single: bool,
@@ -118,7 +136,7 @@ pub(crate) const CHANGED: Part = Part {
          AS s(id, known, version, state, updated, completed, error, owner, epoch, decision, \
              reason_code, reason_message, outcome, stores, steps) \
          WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
-    result: "CASE WHEN (SELECT count(*) FROM changed) <> cardinality($1::text[]) THEN $! END",
+    result: "CASE WHEN (SELECT count(*) FROM changed) <> $# THEN $! END",
     may_be_single: true,
 };
 
@@ -131,7 +149,7 @@ pub(crate) const CONTINUED: Part = Part {
              unnest($4::timestamptz[]), unnest($5::text[])) \
          AS s(id, known, version, updated, steps) \
          WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
-    result: "CASE WHEN (SELECT count(*) FROM continued) <> cardinality($1::text[]) THEN $! END",
+    result: "CASE WHEN (SELECT count(*) FROM continued) <> $# THEN $! END",
     may_be_single: true,
 };
 
@@ -242,13 +260,13 @@ pub(crate) const ONE_EVENT: Part = Part {
     may_be_single: false,
 };
 
-/// Precedes [`ONE_EVENT`], and takes the streams and the expected versions.
+/// Precedes [`ONE_EVENT`], and takes the stream and its expected version.
 pub(crate) const COUNTED: Part = Part::clause(
     "counted",
     "UPDATE coordination_event_counter c SET last_position = c.last_position + 1 \
      FROM (SELECT coalesce((SELECT version FROM coordination_events \
-         WHERE stream_id = ($1::text[])[1] ORDER BY version DESC LIMIT 1), 0) AS version OFFSET 0) s \
-     WHERE ($2::bigint[])[1] IN (-1, s.version) \
+         WHERE stream_id = $1::text ORDER BY version DESC LIMIT 1), 0) AS version OFFSET 0) s \
+     WHERE $2::bigint IN (-1, s.version) \
      AND c.last_position = (SELECT last_position FROM coordination_event_counter) \
      RETURNING c.last_position, s.version",
 );
@@ -260,7 +278,7 @@ pub(crate) struct Composition<'a> {
     parts: Vec<(&'static Part, usize)>,
     pub(crate) parameters: Vec<Parameter<'a>>,
     /// Whether [`BEGUN`], [`CHANGED`], [`CONTINUED`] and [`RECORDS`] have one row each, if present.
-    /// Subscripts then replace `unnest`, which spares the server a join and a function per column.
+    /// Scalars then replace their arrays, which spares the server a join and work for each column.
     pub(crate) has_single_rows: bool,
 }
 
@@ -269,6 +287,22 @@ impl<'a> Composition<'a> {
         if is_needed {
             self.parts.push((part, values.len()));
             self.parameters.extend(values);
+        }
+    }
+
+    /// Like [`Self::add`], for a part that takes scalars if there are only single rows.
+    pub(crate) fn add_rows(
+        &mut self,
+        is_needed: bool,
+        part: &'static Part,
+        columns: &[&'a dyn Column],
+    ) {
+        if is_needed {
+            let is_single = self.has_single_rows && part.may_be_single;
+            let value =
+                |it: &&'a dyn Column| if is_single { (*it).scalar() } else { (*it).array() };
+            self.parts.push((part, columns.len()));
+            self.parameters.extend(columns.iter().map(value));
         }
     }
 
@@ -281,15 +315,17 @@ impl<'a> Composition<'a> {
     fn sql(&self) -> String {
         let (mut clauses, mut results, mut before) = (Vec::new(), Vec::new(), 0);
         for (part, count) in &self.parts {
+            let is_single = self.has_single_rows && part.may_be_single;
             if !part.clause.is_empty() {
                 let mut clause = placed(part.clause, before, *count);
-                if self.has_single_rows && part.may_be_single {
-                    clause = clause.replace("unnest(", "(").replace("[])", "[])[1]");
+                if is_single {
+                    clause = clause.replace("unnest(", "(").replace("[])", ")");
                 }
                 clauses.push(format!("{} AS ({clause})", part.name));
             }
             if !part.result.is_empty() {
-                results.push(placed(part.result, before, *count));
+                let rows = if is_single { "1" } else { "cardinality($1::text[])" };
+                results.push(placed(&part.result.replace("$#", rows), before, *count));
             }
             before += count;
         }
