@@ -24,6 +24,8 @@ mod locks_zookeeper;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper_faults;
 #[cfg(feature = "zookeeper")]
+mod locks_zookeeper_kept;
+#[cfg(feature = "zookeeper")]
 mod locks_zookeeper_queue;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper_rate;

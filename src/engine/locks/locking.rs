@@ -27,8 +27,8 @@ use crate::base::failpoint;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::{
-    Acquired, Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest, Terms,
-    WaitId,
+    Acquired, Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockReply,
+    LockRequest, Terms, WaitId,
 };
 use crate::model::event::CoordinationEvent;
 use crate::model::failure::{Explanation, FailureKind};
@@ -45,6 +45,7 @@ use crate::protocol::token_floor::fence_against_floor;
 use crate::protocol::{Effect, Input};
 
 use super::blocks::Ticket;
+use super::orphaned_locks::borrows;
 use super::step_locks::{Lock, StepLocks};
 use crate::engine::Found;
 use crate::engine::admission::intake::{refuse, respond_from_journal};
@@ -188,6 +189,18 @@ impl LockListener for LockEventListener {
         }
     }
 
+    fn behind_kept(&self, requester: &RequesterId) {
+        if let (Some(core), Ok(id)) = (self.0.upgrade(), CoordinationId::new(requester.as_str())) {
+            core.post_work(move |state, core| state.pass_kept(core, &id));
+        }
+    }
+
+    fn borrowed_locks(&self, reply: LockReply<Vec<LockRequest>>) {
+        if let Some(core) = Core::running(&self.0) {
+            core.list_borrowed(reply);
+        }
+    }
+
     fn table_lost(&self) -> bool {
         let core = Core::running(&self.0);
         if let Some(core) = &core {
@@ -262,6 +275,7 @@ impl EngineState {
             ..core.lock_request(id, lock)
         };
         let (asked, is_resumed) = (entry.machine.request(), entry.locks.is_resumed);
+        let may_borrow = !is_resumed && borrows(asked);
         let is_needed = |lock: &&PlannedLock| {
             let is_lent = entry.origin.lenders.contains_key(&lock.resource);
             is_resumed || !is_lent && !asked.is_held_by_caller(lock.resource.as_str())
@@ -281,7 +295,7 @@ impl EngineState {
             }
         });
         failpoint::hit("before_take", "locks");
-        let terms = Terms { under: Vec::new(), extension, skips_custom: is_resumed };
+        let terms = Terms { under: Vec::new(), extension, skips_custom: is_resumed, may_borrow };
         entry.locks.wait = Some(manager.acquire_on_terms(requests, terms, reply));
         if is_resumed { &mut self.resumed_waits } else { &mut self.lock_waits }.push(key);
     }

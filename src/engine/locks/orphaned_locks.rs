@@ -10,6 +10,9 @@
 //! A repeated request is the same requester, so in a cluster its locks replace the orphaned ones;
 //! if its begin finds the coordination open, it keeps them until the end record. If no survivor has
 //! all stores, or the adopter dies, the locks stay.
+//!
+//! A kept lock (`protocol::kept_locks`) does not name its borrower. Once its process is gone, the
+//! manager replaces it with orphaned locks of all open coordinations that may have borrowed it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -18,10 +21,11 @@ use std::time::Duration;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{JournalError, StoredCoordination};
-use crate::locks::{Grant, OpenLock, RequesterId};
+use crate::locks::{Grant, LockReply, LockRequest, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
-use crate::model::request::CoordinationType::EventualConsistency;
+use crate::model::request::CoordinationType::{EventualConsistency, TwoPhaseCommit};
+use crate::protocol::Input;
 use crate::protocol::key_order::{Trouble, troubles};
 use crate::protocol::lock_block::{guards_in, is_ticket};
 use crate::protocol::lock_plan::PlannedLock;
@@ -48,7 +52,23 @@ pub(crate) struct LeftBehind {
     next: usize,
 }
 
+/// Whether a request may borrow kept locks. The adopter of a two-phase commit only delivers a
+/// decision to stores that have prepared, which is right even if the lock was lent to another.
+pub(crate) fn borrows(request: &CoordinationRequest) -> bool {
+    request.kind == TwoPhaseCommit
+}
+
 impl EngineState {
+    /// Lets an adopted coordination proceed under a kept lock, whose process may be frozen. That
+    /// lock stays until the coordination has finished, and so does the adopter's request.
+    pub(crate) fn pass_kept(&mut self, core: &Core, id: &CoordinationId) {
+        let Some(key) = self.table.slot_of(id) else { return };
+        let entry = self.table.get(key).filter(|entry| entry.locks.is_reacquiring);
+        if entry.is_some_and(|entry| borrows(entry.machine.request())) {
+            self.step(core, key, Input::Locked { tokens: Vec::new() });
+        }
+    }
+
     /// Handles a lock manager's list of left-behind locks.
     pub(crate) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
         let ids: Vec<CoordinationId> =
@@ -133,7 +153,7 @@ impl Core {
     pub(crate) fn restore_locks(&self) {
         let Some(core) = self.this.upgrade() else { return };
         self.ports.runtime.spawn_boxed(async move {
-            match (core.open_locks().await, &core.ports.locks) {
+            match (core.open_locks(|_| true).await, &core.ports.locks) {
                 (Ok(held), Some(manager)) => manager.restore(held),
                 (Ok(_), None) => {}
                 (Err(error), _) => {
@@ -144,9 +164,23 @@ impl Core {
         });
     }
 
-    async fn open_locks(&self) -> Result<Vec<OpenLock>, JournalError> {
+    /// After an error, the reply is dropped, and the manager asks again.
+    pub(crate) fn list_borrowed(self: Arc<Self>, reply: LockReply<Vec<LockRequest>>) {
+        self.ports.runtime.clone().spawn_boxed(async move {
+            if let Ok(open) = self.open_locks(borrows).await {
+                reply.send(Ok(open.into_iter().map(|lock| lock.request).collect()));
+            }
+        });
+    }
+
+    async fn open_locks(
+        &self,
+        is_wanted: fn(&CoordinationRequest) -> bool,
+    ) -> Result<Vec<OpenLock>, JournalError> {
         let journal = &self.ports.journal;
-        let open: Vec<Arc<CoordinationRequest>> = answer_of(|it| journal.open_requests(it)).await?;
+        let mut open: Vec<Arc<CoordinationRequest>> =
+            answer_of(|it| journal.open_requests(it)).await?;
+        open.retain(|request| is_wanted(request));
         let locking = open.iter().filter(|request| !self.planned_locks(request).is_empty());
         let ids = locking.map(|request| request.id.clone()).collect();
         let mut found: Vec<StoredCoordination> = answer_of(|it| journal.find_all(ids, it)).await?;

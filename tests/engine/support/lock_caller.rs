@@ -8,8 +8,8 @@ use tokio::runtime::Runtime;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::locks::zookeeper::{ZooKeeperLockManager, ZooKeeperOptions};
 use unanimity::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode, LockRequest,
-    RequesterId, ResourceId, WaitForGraph, WaitId,
+    Acquired, Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode,
+    LockRequest, RequesterId, ResourceId, Terms, WaitForGraph, WaitId,
 };
 
 /// The timeout for a response.
@@ -108,6 +108,16 @@ impl Caller {
     pub(crate) fn begin(&self, request: LockRequest) -> Pending<Result<Grant, LockError>> {
         let (sender, answers) = channel();
         let wait = self.manager.acquire(request, replying(sender));
+        Pending(answers, wait)
+    }
+
+    pub(crate) fn begin_many(
+        &self,
+        requests: Vec<LockRequest>,
+        terms: Terms,
+    ) -> Pending<Result<Acquired, LockError>> {
+        let (sender, answers) = channel();
+        let wait = self.manager.acquire_on_terms(requests, terms, replying(sender));
         Pending(answers, wait)
     }
 

@@ -165,6 +165,20 @@ async def test_a_busy_intent_lock_needs_no_second_write_for_its_token(deployment
     assert min(costs) < 1.5 * count
 
 
+async def test_concurrent_transactions_share_their_requests_to_zookeeper(deployment):
+    async def burst():
+        before = it.server.counts
+        await asyncio.gather(*(commit(it.service, [fresh()]) for _ in range(count)))
+        return it.server.counts.since(before).statements
+
+    count = 40
+    async with deployment("zookeeper") as it:
+        await commit(it.service, ["first"])
+        costs = [await burst() for _ in range(5)]
+    # On its own, each would send four. One that is slow enough to be named sends its release.
+    assert min(costs) < 1.5 * count, costs
+
+
 @pytest.mark.parametrize("manager", MANAGERS)
 async def test_a_request_in_a_block_confirms_the_lock_with_its_guard(manager, deployment):
     async with deployment(manager) as it, it.service.lock("job"):

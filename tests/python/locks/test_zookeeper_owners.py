@@ -12,12 +12,12 @@ import pytest
 
 import forked
 import suite
-from crash import frozen_holder, increment_program
+from crash import borrower, frozen_holder, increment_program
 from oracles.block_counter import Counter, service_of, write
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble
 from servers.server_places import free_ports
-from unanimity import LockTimeout, RaftConsensusService, ZooKeeperLockManager
+from unanimity import LockTimeout, MemoryStore, RaftConsensusService, ZooKeeperLockManager
 from waiting import until, wait_until_stopped
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it needs /proc")
@@ -25,6 +25,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="platform: it ne
 LONG_SESSION_MS = 60_000
 # It times out long before such a session expires.
 NEXT = write("two_phase_commit/strong", "next", 2)
+HOLDERS = pytest.mark.parametrize("program", [increment_program, borrower], ids=["own", "borrowed"])
 
 
 def options_of(request, postgres, session_ms):
@@ -47,30 +48,53 @@ def survivor(request, postgres, tmp_path):
     """A service, and a process that has sent itself a signal while it commits an increment."""
 
     @asynccontextmanager
-    async def start(signal_name, session_ms, own=None, other=None):
+    async def start(signal_name, session_ms, own=None, other=None, program=increment_program):
         options = options_of(request, postgres, session_ms)
         counter = Counter(tmp_path)
         (tmp_path / f"apply.{signal_name}").touch()
         service = service_of({"counter": counter}, options | (own or {}))
         async with service.lock_manager, service:
-            with running(increment_program, tmp_path, options | (other or {})) as process:
+            with running(program, tmp_path, options | (other or {})) as process:
                 await until(lambda: not list(tmp_path.glob("apply.*")), "the commit")
                 yield service, process, counter
 
     return start
 
 
-async def test_the_locks_of_an_exited_process_end_with_its_transaction(survivor):
-    async with survivor("SIGKILL", LONG_SESSION_MS) as (service, process, counter):
+@HOLDERS
+async def test_the_locks_of_an_exited_process_end_with_its_transaction(survivor, program):
+    async with survivor("SIGKILL", LONG_SESSION_MS, program=program) as (service, process, counter):
         assert await asyncio.to_thread(process.wait) == -signal.SIGKILL
         result = await service.coordinate_transaction(NEXT)
         assert result.success, result
         assert counter.writes() == {"frozen": 1, "next": 2}
 
 
+async def test_a_borrowed_lock_stays_until_a_service_can_finish_its_transaction(
+    request, postgres, tmp_path
+):
+    async def is_orphaned():
+        held = {(it.resource_id, it.requester_id) for it in await locks.list_locks()}
+        return held == {("counter", "frozen"), ("counter/n", "frozen")}
+
+    options, counter = options_of(request, postgres, LONG_SESSION_MS), Counter(tmp_path)
+    (tmp_path / "apply.SIGKILL").touch()
+    with running(borrower, tmp_path, options) as process:
+        assert await asyncio.to_thread(process.wait) == -signal.SIGKILL
+    unable = service_of({"other": MemoryStore()}, options)
+    async with unable.lock_manager as locks, unable:
+        await until(is_orphaned)
+        assert not (await locks.acquire_lock("counter/n", "exclusive", "ann", 0)).acquired
+    able = service_of({"counter": counter}, options)
+    async with able.lock_manager, able:
+        assert (await able.coordinate_transaction(NEXT)).success
+    assert list(counter.writes().items()) == [("frozen", 1), ("next", 2)]
+
+
 @pytest.mark.long
-async def test_the_locks_of_a_frozen_process_outlast_a_takeover(survivor):
-    async with survivor("SIGSTOP", LONG_SESSION_MS) as (service, process, counter):
+@HOLDERS
+async def test_the_locks_of_a_frozen_process_outlast_a_takeover(survivor, program):
+    async with survivor("SIGSTOP", LONG_SESSION_MS, program=program) as (service, process, counter):
         await asyncio.to_thread(wait_until_stopped, process.pid)
         assert (await service.wait_for("frozen")).success
         late = await service.lock_manager.acquire_lock("counter/n", "exclusive", "ann", 3)

@@ -66,6 +66,7 @@ pub mod fold;
 pub mod footprint;
 mod input;
 mod invariants;
+pub mod kept_locks;
 pub mod key_order;
 mod lifecycle;
 pub mod lock_block;

@@ -5,6 +5,7 @@
 
 mod coverage;
 mod joins;
+mod kept_locks;
 mod lock_matrix;
 mod lock_table;
 mod protocols_page;

@@ -35,6 +35,10 @@
 //! 8. Free locks that are requested together cost the server one request, and so does their
 //!    release. A request is split, in lock order, only where it would exceed a server's limit.
 //!
+//! A manager may lend *kept* locks to requests with [`Terms::may_borrow`] (`protocol/kept_locks`).
+//! Processes then take turns instead of keeping their order (duty 1), the tokens of compatible
+//! loans may repeat (duty 3), and the release of a loan is acknowledged at once (duty 4).
+//!
 //! Processes of older releases lose their locks with the session. In PostgreSQL they respect
 //! orphaned locks, because the rules are database functions; in a cluster the rule applies once
 //! every member supports it.
@@ -94,6 +98,14 @@ pub trait LockListener: Send + Sync {
     /// until the locks are taken over or released.
     fn left(&self, _left: &[RequesterId]) {}
 
+    /// A protected request waits behind a lock that a process keeps for the request's journal. That
+    /// process may have lent it to the same coordination.
+    fn behind_kept(&self, _requester: &RequesterId) {}
+
+    /// Lists the locks that the open coordinations of [`LockListener::journal`] may have borrowed,
+    /// newest first.
+    fn borrowed_locks(&self, _reply: LockReply<Vec<LockRequest>>) {}
+
     /// The process that owned the lock table has exited, and the table's contents are unknown.
     /// Returns whether the listener will call [`LockManager::restore`].
     fn table_lost(&self) -> bool {
@@ -127,6 +139,9 @@ pub struct Terms {
     /// Whether the request must not wait for an application's own manager, which knows neither
     /// orphaned locks nor those that a caller has lent.
     pub skips_custom: bool,
+    /// Whether the request may borrow kept locks. The server may not know their borrower, so this
+    /// is only for work that an adopter can finish without acquiring its locks.
+    pub may_borrow: bool,
 }
 
 /// The response to a request with [`Terms`].

@@ -138,6 +138,7 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
                     .map(|(user, password)| ZooKeeperCredentials { user, password }),
                 detection_interval: detection(py, given.detection_interval)?,
                 detects: given.detection_interval.is_some(),
+                ..ZooKeeperOptions::new("")
             };
             let manager = ZooKeeperLockManager::new(options, runtime::handle(None)?);
             let manager = manager.map_err(|error| errors::config(py, error))?;

@@ -23,7 +23,7 @@ use crate::protocol::lock_client::Claim;
 use super::batch::{Batch, Checks};
 use super::grant::Watch;
 use super::lock_node::{AttemptError, LockNode, attempt_error, rediscover};
-use super::node_data::{Details, as_millis_u64, token_of};
+use super::node_data::{as_millis_u64, token_of};
 use super::session::{Session, describe};
 use super::shared::{InFlight, SharedManager};
 
@@ -40,6 +40,20 @@ const DAY: Duration = Duration::from_secs(86_400);
 const NAME_BLOCKERS_TIMEOUT: Duration = Duration::from_millis(200);
 /// After a wait, this many of the earlier nodes are checked. The audit finds others that are gone.
 const CHECKS_MAX: usize = 100;
+
+/// A call for locks. There is at least one request, and all have the same requester.
+pub(super) struct Call {
+    pub(super) wait: WaitId,
+    pub(super) requests: Vec<LockRequest>,
+    pub(super) terms: Terms,
+    pub(super) started: Instant,
+}
+
+impl Call {
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        self.requests.iter().filter_map(|request| request.timeout).min()
+    }
+}
 
 pub(super) struct Acquisition {
     shared: Arc<SharedManager>,
@@ -68,8 +82,16 @@ struct Attempt {
 struct Progress {
     /// The index of the node that is known to be blocked.
     blocked: Option<usize>,
+    /// Whether it is blocked only by kept nodes, which get some time to yield.
+    is_kept: bool,
     /// When the attempt last completed a step.
     at: Instant,
+}
+
+impl Progress {
+    fn unblocked(at: Instant) -> Self {
+        Self { blocked: None, is_kept: false, at }
+    }
 }
 
 enum Failure {
@@ -85,16 +107,10 @@ impl From<AttemptError> for Failure {
 }
 
 impl Acquisition {
-    /// There must be at least one request, and all must have the same requester.
-    pub(super) fn new(
-        shared: Arc<SharedManager>,
-        wait: WaitId,
-        requests: Vec<LockRequest>,
-        terms: Terms,
-    ) -> Self {
-        let order = lock_order(&requests);
-        let timeout = requests.iter().filter_map(|request| request.timeout).min();
-        Self { shared, wait, requests, order, timeout, terms, started: Instant::now() }
+    pub(super) fn new(shared: Arc<SharedManager>, call: Call) -> Self {
+        let (order, timeout) = (lock_order(&call.requests), call.timeout());
+        let Call { wait, requests, terms, started } = call;
+        Self { shared, wait, requests, order, timeout, terms, started }
     }
 
     /// Retries until the request is granted or fails. `cancelled` receives the error if the request
@@ -103,9 +119,10 @@ impl Acquisition {
         self,
         mut cancelled: oneshot::Receiver<LockError>,
     ) -> Result<(), LockError> {
+        let first_sent = Instant::now();
         loop {
             let mut attempt = self.new_attempt();
-            let (progress, observed) = watch::channel(Progress { blocked: None, at: self.started });
+            let (progress, observed) = watch::channel(Progress::unblocked(first_sent));
             let outcome = tokio::select! {
                 biased;
                 error = &mut cancelled => Err(Failure::Final(error.unwrap_or(LockError::Closed))),
@@ -131,6 +148,7 @@ impl Acquisition {
             };
             self.delete_nodes(attempt).await;
             if let Some(error) = error {
+                self.shared.withdraw(&self.requests);
                 return Err(error);
             }
             sleep(PAUSE).await;
@@ -138,11 +156,10 @@ impl Acquisition {
     }
 
     fn new_attempt(&self) -> Attempt {
-        let (shared, now) = (&self.shared, clock::now());
-        let session_timeout = shared.sessions.server.options.session_timeout;
+        let shared = &self.shared;
         let node = |at: &usize| {
             let request = &self.requests[*at];
-            let details = Details::of(request, now, shared.owner.clone(), session_timeout);
+            let details = shared.details_of(request);
             LockNode::new(
                 shared.sessions.server.clone(),
                 details,
@@ -217,10 +234,14 @@ impl Acquisition {
         if is_coordination {
             self.shared.read_token_space(session).await?;
         }
+        if self.terms.may_borrow {
+            // The session has now compared the lock root, which kept locks need not do again.
+            self.shared.start_keeping(session);
+        }
         checks.earlier.clear();
         if next > first {
             watches.extend(own_watch.take().map(|watch| (first, watch)));
-            progress.send_replace(Progress { blocked: None, at: Instant::now() });
+            progress.send_replace(Progress::unblocked(Instant::now()));
             self.shared.state().wire.blocked.remove(&self.wait);
         }
         let (earlier, rest) = nodes.split_at_mut(next);
@@ -229,7 +250,12 @@ impl Acquisition {
         };
         let may_close_cycle = earlier.iter().any(|it| !it.mode.is_intent() || it.is_waited_for());
         self.shared.note_waiting(self.wait, node, may_close_cycle);
-        let on_blocked = || progress.send_modify(|it| it.blocked = Some(next));
+        let LockRequest { requester, is_protected, owner, .. } = &self.requests[0];
+        if *is_protected && is_coordination && node.queue.is_kept_for(node.mode, *owner) {
+            self.shared.report_behind_kept(requester, node.details.journal.as_ref());
+        }
+        let on_blocked =
+            |is_kept| progress.send_modify(|it| (it.blocked, it.is_kept) = (Some(next), is_kept));
         node.wait(session, may_wait, own_watch, on_blocked).await?;
         let paths = earlier.iter().rev().take(CHECKS_MAX).filter_map(|it| it.path.clone());
         checks.earlier = paths.collect();
@@ -259,8 +285,8 @@ impl Acquisition {
             sleep(self.terms.extension.saturating_sub(until.elapsed())).await;
         }
         loop {
-            let Progress { blocked, at } = *progress.borrow_and_update();
-            if blocked.is_some() {
+            let Progress { blocked, is_kept, at } = *progress.borrow_and_update();
+            if blocked.is_some() && !is_kept {
                 return;
             }
             // The session's own error comes first, because it says why there is no response.

@@ -22,7 +22,7 @@ use zookeeper_client::{
     CreateMode, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter,
 };
 
-use super::containers;
+use super::containers::{self, Parent};
 use super::lock_node::{AttemptError, LockNode, attempt_error, rediscover, unless_transient};
 use super::options::Server;
 use super::queue::Queue;
@@ -146,7 +146,8 @@ impl<'a> Batch<'a> {
             let sent = Instant::now();
             let (writing, reading) = {
                 let _turn = session.turn();
-                containers::create_unknown(server, session, self.nodes).map_err(attempt_error)?;
+                containers::create_unknown(server, session, &self.parents())
+                    .map_err(attempt_error)?;
                 (writer.commit(), reader.commit())
             };
             // A session's requests are served in order, so these reads see the write.
@@ -181,11 +182,20 @@ impl<'a> Batch<'a> {
                     if error == Error::NoNode && tries < CONTAINER_TRIES =>
                 {
                     tries += 1;
-                    containers::create_each(server, session, self.nodes).await?;
+                    containers::create_each(server, session, &self.parents()).await?;
                 }
                 _ => return Err(attempt_error(error)),
             }
         }
+    }
+
+    /// The containers of the locks that have no node yet. The others are noted as used.
+    fn parents(&self) -> Vec<Parent<'_>> {
+        let (new, old): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|it| it.path.is_none());
+        for node in old {
+            self.session.containers.touch(&node.container);
+        }
+        new.into_iter().map(LockNode::parent).collect()
     }
 
     /// A long queue is read once for all requests.

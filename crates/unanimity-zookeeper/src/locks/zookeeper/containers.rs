@@ -12,12 +12,13 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::sleep;
 use zookeeper_client::{Client, CreateMode, Error, MultiReadResult, MultiWriteError};
 
-use super::lock_node::{AttemptError, LockNode, unless_transient};
+use super::lock_node::{AttemptError, unless_transient};
 use super::options::Server;
 use super::queue::Queue;
 use super::session::{ErrorKind, Session};
 use super::snapshot::READS_MAX;
 use crate::base::sync::lock;
+use crate::model::lock::{LockMode, ResourceId};
 
 const KNOWN_MAX: usize = 100_000;
 /// A queue with more nodes is too expensive to read for each request.
@@ -28,6 +29,13 @@ const CROWD: usize = 24;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay between attempts to delete an exhausted container.
 const RECREATE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The container of a lock in this mode.
+pub(super) struct Parent<'a> {
+    pub(super) path: &'a str,
+    pub(super) resource: &'a ResourceId,
+    pub(super) mode: LockMode,
+}
 
 /// The containers that a session has used recently.
 #[derive(Default)]
@@ -123,14 +131,14 @@ impl Containers {
 pub(super) fn create_unknown(
     server: &Server,
     session: &Session,
-    nodes: &[LockNode],
+    parents: &[Parent<'_>],
 ) -> Result<(), Error> {
     let options = CreateMode::Container.with_acls(server.acls());
     let mut writers = [session.client.new_multi_writer(), session.client.new_multi_writer()];
-    for node in nodes {
-        if !session.containers.touch(&node.container) && node.path.is_none() {
-            let writer = &mut writers[usize::from(node.mode.is_intent())];
-            writer.add_create(&node.container, node.resource().as_str().as_bytes(), &options)?;
+    for Parent { path, resource, mode } in parents {
+        if !session.containers.touch(path) {
+            let writer = &mut writers[usize::from(mode.is_intent())];
+            writer.add_create(path, resource.as_str().as_bytes(), &options)?;
         }
     }
     for writer in &mut writers {
@@ -143,14 +151,13 @@ pub(super) fn create_unknown(
 pub(super) async fn create_each(
     server: &Server,
     session: &Session,
-    nodes: &[LockNode],
+    parents: &[Parent<'_>],
 ) -> Result<(), AttemptError> {
     let options = CreateMode::Container.with_acls(server.acls());
-    let _permit = session.request_permit(nodes.len()).await;
-    let mut creations = Vec::with_capacity(nodes.len());
-    for node in nodes {
-        let resource = node.resource().as_str().as_bytes();
-        creations.push(session.client.create(&node.container, resource, &options));
+    let _permit = session.request_permit(parents.len()).await;
+    let mut creations = Vec::with_capacity(parents.len());
+    for Parent { path, resource, .. } in parents {
+        creations.push(session.client.create(path, resource.as_str().as_bytes(), &options));
     }
     for creating in creations {
         match creating.await {

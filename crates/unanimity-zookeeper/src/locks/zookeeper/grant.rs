@@ -24,13 +24,14 @@ pub(super) type Watch = Pin<Box<dyn Future<Output = WatchedEvent> + Send>>;
 
 impl LockNode {
     /// Waits until it is worth requesting the node's token. Calls `on_blocked` once another request
-    /// is known to be ahead. `own_watch` fires when the node is deleted.
+    /// is known to be ahead, with whether only kept nodes are. Even a request without time waits
+    /// for those, because they yield. `own_watch` fires when the node is deleted.
     pub(super) async fn wait(
         &mut self,
         session: &Session,
         may_wait: bool,
         own_watch: &mut Option<Watch>,
-        on_blocked: impl Fn(),
+        on_blocked: impl Fn(bool),
     ) -> Result<(), AttemptError> {
         while !self.is_granted {
             let index = self.index()?;
@@ -43,8 +44,9 @@ impl LockNode {
                 // more.
                 return self.move_ahead(session, &upgrade_move).await;
             }
-            on_blocked();
-            if !may_wait {
+            let is_kept = self.queue.is_behind_kept_only(index);
+            on_blocked(is_kept);
+            if !may_wait && !is_kept {
                 return Err(AttemptError::Blocked);
             }
             self.reader(session).count_as_waiter();

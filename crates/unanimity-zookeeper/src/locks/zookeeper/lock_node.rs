@@ -19,12 +19,13 @@ use super::queue::{Queue, UpgradeMove};
 use crate::model::lock::{LockMode, ResourceId};
 use crate::protocol::lock_table::owners::are_rivals;
 
+use super::containers::Parent;
 use super::node_data::Details;
 use super::options::Server;
 use super::session::{ErrorKind, QueueReader, Room, Session};
 
 /// An upper bound on the length of a node's name, with the overhead of its operation.
-const NAME_BYTES: usize = 117;
+pub(super) const NAME_BYTES: usize = 117;
 
 /// Why an attempt ended without a grant.
 #[derive(Debug)]
@@ -79,6 +80,10 @@ impl LockNode {
             queue: Arc::default(),
             reader: None,
         }
+    }
+
+    pub(super) fn parent(&self) -> Parent<'_> {
+        Parent { path: &self.container, resource: self.resource(), mode: self.mode }
     }
 
     pub(super) fn resource(&self) -> &ResourceId {
@@ -284,7 +289,7 @@ impl LockNode {
     }
 }
 
-fn child_of(path: &str) -> &str {
+pub(super) fn child_of(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 

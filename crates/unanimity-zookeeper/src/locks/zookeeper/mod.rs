@@ -5,6 +5,7 @@
 //! `batch` creates its `lock_node`s, and `grant` waits for one that is blocked. `containers` has
 //! their parents. `shared` has the nodes of this process's locks, and handles their release and
 //! loss; `orphans` handles those of dead processes, and `presence` finds silent ones.
+//! `keeper` lends kept locks to transactions, whose nodes `kept_nodes` writes in shared requests.
 //! `restoring` replaces the locks that the ensemble has lost with its data.
 //! `session_manager` opens each `session` of the `session_pool` and detects when it ends, and
 //! `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
@@ -20,6 +21,9 @@ mod batch;
 mod containers;
 mod detector;
 mod grant;
+mod keeper;
+mod kept_nodes;
+mod kept_orphans;
 mod lock_node;
 mod no_delay;
 mod node_data;
@@ -53,13 +57,14 @@ use crate::model::lock::{
 use crate::protocol::lock_client::Standing;
 use crate::protocol::lock_table::owners::are_rivals;
 
-use self::acquisition::Acquisition;
+use self::acquisition::{Acquisition, Call};
+use self::keeper::Released;
 use self::node_data::{Details, as_millis_u64};
 use self::options::Server;
 pub use self::options::{ZooKeeperCredentials, ZooKeeperOptions, ZooKeeperTlsFiles};
 use self::session::{ErrorKind, describe};
 use self::session_manager::SessionManager;
-use self::shared::SharedManager;
+use self::shared::{HeldLock, SharedManager};
 use self::snapshot::QueueSnapshot;
 use super::acquire_many::SingleLocks;
 use super::client::{NO_WAIT, Wire};
@@ -101,7 +106,10 @@ impl ZooKeeperLockManager {
     /// Fails all requests and starts closing the session.
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
-        self.shared.step(|state| {
+        self.shared.step_kept(|state| {
+            if let Some(keeper) = &mut state.wire.keeper {
+                keeper.close();
+            }
             // A task treats a dropped sender as the manager's closing.
             state.wire.cancellations.clear();
             state.client.close();
@@ -131,7 +139,10 @@ impl ZooKeeperLockManager {
     ) {
         let shared = self.shared.clone();
         self.shared.handle.spawn_boxed(async move {
-            let reading = shared.read_queues(resource.as_ref(), only_waits);
+            let reading = async {
+                shared.reveal(resource.as_ref()).await;
+                shared.read_queues(resource.as_ref(), only_waits).await
+            };
             let snapshots = timeout(QUERY_TIMEOUT, reading).await;
             let snapshots = snapshots.unwrap_or_else(|_| {
                 Err(shared.sessions.server.unavailable("the server did not respond within 30 s"))
@@ -219,15 +230,18 @@ impl SharedManager {
         };
         let lease = requests.iter().filter_map(|request| request.lease).min();
         let request = LockRequest { lease, ..first.clone() };
-        let (cancellation, cancelled) = oneshot::channel();
-        let begun = self.step(|state| {
+        self.start_timer();
+        let begun = self.step_kept(|state| {
             let wait = state.client.begin(self.now(), request, reply)?;
-            state.wire.cancellations.insert(wait, cancellation);
+            self.submit(state, Call { wait, requests, terms, started: Instant::now() });
             Some(wait)
         });
-        let Some(wait) = begun else { return NO_WAIT };
-        self.start_timer();
-        let shared = self.clone();
+        begun.unwrap_or(NO_WAIT)
+    }
+
+    /// Starts a request for nodes of its own. `cancelled` is in the table's cancellations.
+    fn send_call(self: &Arc<Self>, call: Call, cancelled: oneshot::Receiver<LockError>) {
+        let (shared, wait) = (self.clone(), call.wait);
         // If the task is dropped, this reports a lost response.
         let finish = Reply::new(move |result: Result<(), LockError>| {
             shared.step(|state| {
@@ -239,16 +253,26 @@ impl SharedManager {
                 }
             });
         });
-        let acquisition = Acquisition::new(self.clone(), wait, requests, terms);
+        let acquisition = Acquisition::new(self.clone(), call);
         self.start(async move { finish.send(acquisition.run(cancelled).await) });
-        wait
+    }
+
+    fn leave_behind(self: &Arc<Self>, lock_id: &LockId, requester: &RequesterId) {
+        let held = self.step_kept(|state| {
+            let held = shared::take(state, lock_id, requester)?.data;
+            if let Some(keeper) = &mut state.wire.keeper {
+                keeper.leave_behind(lock_id);
+            }
+            held
+        });
+        if let Some(held) = held {
+            self.orphan(held);
+        }
     }
 
     /// Deletes a lock's ephemeral node, and keeps its companion.
-    fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
-        let held = shared::take(&mut self.state(), lock_id, requester);
-        let Some(held) = held else { return };
-        self.remember_paths(requester, held.companion.iter().cloned().collect());
+    fn orphan(&self, held: Arc<HeldLock>) {
+        self.remember_paths(&held.details.requester, held.companion.iter().cloned().collect());
         // If the deletion fails, the audit removes the node, whose tag it no longer knows.
         self.state().wire.tags.remove(&held.tag);
         self.handle.spawn_boxed(async move {
@@ -263,15 +287,16 @@ impl SharedManager {
         locks: Vec<(LockId, LockReply<bool>)>,
     ) {
         let (mut held, mut replies) = (Vec::new(), Vec::new());
-        for (lock_id, reply) in locks {
-            let taken = shared::take(&mut self.state(), &lock_id, requester);
-            match taken {
-                Some(taken) => {
+        let ids: Vec<LockId> = locks.iter().map(|(lock_id, _)| lock_id.clone()).collect();
+        let released = self.step_kept(|state| self.give_up(state, requester, &ids));
+        for ((lock_id, reply), released) in locks.into_iter().zip(released) {
+            match released {
+                Released::Node(taken) => {
                     // After a pause of this process, a release can overtake the report of a loss.
                     replies.push((lock_id, taken.room.session.is_alive(), reply));
                     held.push(taken);
                 }
-                None => reply.send(Ok(false)),
+                Released::Done { was_held } => reply.send(Ok(was_held)),
             }
         }
         let release = self.release(held);
@@ -304,7 +329,7 @@ impl SingleLocks for SingleLockClient {
     }
 
     fn cancel_one(&self, wait: WaitId) {
-        self.0.state().wire.cancel(wait, LockError::Cancelled);
+        self.0.step_kept(|state| self.0.cancel(state, wait));
     }
 }
 
@@ -317,21 +342,28 @@ impl ZooKeeperLockManager {
         reply: LockReply<usize>,
     ) {
         let is_own = |request: &LockRequest| !are_rivals(owner, request.owner);
-        let held: Vec<_> = self.shared.step(|state| {
+        let released = self.shared.step_kept(|state| {
             for wait in state.client.waits_of(requester) {
                 if state.client.wait(wait).is_some_and(|wait| is_own(&wait.request)) {
-                    state.wire.cancel(wait, LockError::Cancelled);
+                    self.shared.cancel(state, wait);
                 }
             }
             let mut locks = state.client.locks_of(requester);
             locks.retain(|id| state.client.lock(id).is_some_and(|held| is_own(&held.request)));
-            locks.iter().filter_map(|id| shared::take(state, id, requester)).collect()
+            self.shared.give_up(state, requester, &locks)
         });
+        let (mut held, mut count) = (Vec::new(), 0);
+        for released in released {
+            match released {
+                Released::Node(node) => held.push(node),
+                Released::Done { was_held } => count += usize::from(was_held),
+            }
+        }
         self.shared.release_orphaned(requester, owner);
         let release = self.shared.release(held);
         self.shared.start(async move {
             let released: Result<Vec<bool>, LockError> = release.await.into_iter().collect();
-            reply.send(released.map(|all| all.len()));
+            reply.send(released.map(|all| count + all.len()));
         });
     }
 }
@@ -370,7 +402,9 @@ impl LockManager for ZooKeeperLockManager {
     fn is_held(&self, lock_id: &LockId) -> bool {
         let state = self.shared.state();
         let held = state.client.lock(lock_id).filter(|held| held.standing == Standing::Held);
-        held.and_then(|held| held.data.as_ref()).is_some_and(|it| it.room.session.is_alive())
+        let lender = state.wire.keeper.as_ref().map(|keeper| &keeper.session);
+        let session = held.and_then(|it| it.data.as_ref().map(|it| &it.room.session).or(lender));
+        session.is_some_and(|session| session.is_alive())
     }
 
     fn cancel(&self, wait: WaitId) {
@@ -422,11 +456,11 @@ impl LockManager for ZooKeeperLockManager {
             let held = state.client.lock(lock_id)?.data.clone();
             let held = held.filter(|held| held.room.session.is_alive())?;
             state.client.renewed(lock_id, self.shared.now(), lease)?;
-            Some((held.room.session.clone(), held.path.clone(), held.details.clone()))
+            let (lease_ms, token) = (Some(as_millis_u64(lease)), Some(held.grant.fencing_token));
+            let details = Details { lease_ms, token, ..held.details.clone() };
+            Some((held.room.session.clone(), held.path.clone(), details))
         });
         let Some((session, path, details)) = renewed else { return reply.send(Ok(false)) };
-        let token = LockId::parse(lock_id.as_str()).map(|(_, _, token)| token);
-        let details = Details { lease_ms: Some(as_millis_u64(lease)), token, ..details };
         let (shared, lock_id) = (self.shared.clone(), lock_id.clone());
         self.shared.handle.spawn_boxed(async move {
             let data = details.to_bytes();
@@ -474,8 +508,12 @@ impl LockManager for ZooKeeperLockManager {
     fn held_here(&self) -> Vec<(Grant, RequesterId)> {
         let state = self.shared.state();
         let held = state.client.locks().filter(|(_, held)| held.standing == Standing::Held);
-        let held = held.filter_map(|(_, held)| held.data.as_ref());
-        held.map(|held| (held.grant.clone(), held.details.requester.clone())).collect()
+        let listed = held.filter_map(|(lock_id, held)| {
+            let borrowed = || state.wire.keeper.as_ref()?.grant(lock_id);
+            let grant = held.data.as_ref().map(|it| &it.grant).or_else(borrowed)?;
+            Some((grant.clone(), held.request.requester.clone()))
+        });
+        listed.collect()
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {

@@ -32,6 +32,9 @@ pub(super) struct Details {
     /// last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) token: Option<u64>,
+    /// The end of the lock's id, for a lock that was borrowed. Otherwise that is the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<u64>,
     /// The coordination's journal. If set, the lock outlives its session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) journal: Option<ClusterId>,
@@ -79,6 +82,7 @@ impl Details {
             timeout_ms: request.timeout.map(as_millis_u64),
             lease_ms: request.lease.map(as_millis_u64),
             token: None,
+            sequence: None,
             journal: request.journal.clone(),
             owner,
             session_ms: Some(as_millis_u64(session_timeout)),

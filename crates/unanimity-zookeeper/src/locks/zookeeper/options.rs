@@ -15,6 +15,7 @@ use super::tunnel::SecureServers;
 use crate::config::without_secrets;
 use crate::db::tls::{Authorities, ClientSettings, ClientTls, SettingNames};
 use crate::model::lock::LockError;
+use crate::protocol::kept_locks::Periods;
 
 /// The minimum number of addresses passed to the driver. After losing a connection, the driver
 /// tries every address and then doubles its back-off, up to half of the session timeout. With this
@@ -47,6 +48,8 @@ pub struct ZooKeeperOptions {
     pub detection_interval: Duration,
     /// Whether to detect deadlocks. If not, a deadlock lasts until a waiter times out.
     pub detects: bool,
+    /// The time limits of kept locks.
+    pub periods: Periods,
 }
 
 /// TLS files, in PEM format.
@@ -80,6 +83,7 @@ impl ZooKeeperOptions {
             credentials: None,
             detection_interval: Duration::from_secs(1),
             detects: true,
+            periods: Periods::default(),
         }
     }
 }

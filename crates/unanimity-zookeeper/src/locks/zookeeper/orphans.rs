@@ -3,7 +3,7 @@
 //! Invariants: another session's ephemeral node is deleted only if this machine's kernel shows that
 //! its process has exited. A frozen process could still write to a store, so neither a takeover nor
 //! a lost connection is proof. A companion is deleted only when an engine says that its
-//! coordination is over.
+//! coordination is over. `kept_orphans` turns the kept nodes of ended sessions into companions.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -12,8 +12,9 @@ use std::time::Instant;
 use tokio::sync::Notify;
 use zookeeper_client::Error;
 
+use super::lock_node::child_of;
 use super::node_data::{Details, Owner};
-use super::path::{ChildName, INSTANCE_DIGITS};
+use super::path::{ChildName, INSTANCE_DIGITS, presence_name};
 use super::queue::Queue;
 use super::session::Session;
 use super::shared::SharedManager;
@@ -32,6 +33,10 @@ pub(super) struct Orphans {
     /// The process of each manager that had nodes at the last audit. Older releases name none.
     owners: Mutex<HashMap<String, Option<Arc<Owner>>>>,
     pub(super) audit_due: Arc<Notify>,
+}
+
+fn is_kept(path: &str) -> bool {
+    ChildName::parse(child_of(path)).is_some_and(|name| name.kept_by().is_some())
 }
 
 impl SharedManager {
@@ -91,8 +96,10 @@ impl SharedManager {
     }
 
     /// Notifies the engines of the coordinations in their journals that hold orphaned locks.
-    pub(super) async fn notify_orphaned(&self, session: &Session) {
+    pub(super) async fn notify_orphaned(self: &Arc<Self>, session: &Arc<Session>) {
         let Ok(found) = self.read_orphaned(session).await else { return };
+        let (kept, found) = found.into_iter().partition(|(_, path)| is_kept(path));
+        self.replace_kept(session, kept);
         let mut by_journal: HashMap<ClusterId, HashSet<RequesterId>> = HashMap::new();
         for (details, path) in found {
             let Some(journal) = details.journal else { continue };
@@ -116,7 +123,35 @@ impl SharedManager {
             queues = snapshot::read_queues(session, server, None, false).await?;
         }
         self.note_stalled(session, &queues).await?;
-        snapshot::read_orphaned(session, server, queues).await
+        let ended = self.ended_keepers(session, &queues).await?;
+        let is_left = |queue: &Queue, at: usize| match queue.entries()[at].name.kept_by() {
+            Some(keeper) => ended.contains(&keeper),
+            None => queue.is_orphaned(at),
+        };
+        snapshot::read_nodes(session, server, queues, is_left).await
+    }
+
+    /// The sessions that have kept nodes in these queues, and can no longer lend them.
+    async fn ended_keepers(
+        &self,
+        session: &Session,
+        queues: &[(String, Queue)],
+    ) -> Result<HashSet<i64>, Error> {
+        let names = queues.iter().flat_map(|(_, queue)| queue.entries()).map(|it| &it.name);
+        let keepers: HashMap<i64, &str> =
+            names.filter_map(|it| it.kept_by().zip(it.tag.get(..INSTANCE_DIGITS))).collect();
+        let mut ended = HashSet::new();
+        for (keeper, instance) in keepers {
+            let owner = lock(&self.orphans.owners).get(instance).cloned().flatten();
+            let has_exited =
+                owner.zip(self.owner.as_ref()).is_some_and(|(it, this)| it.has_exited(this));
+            // The presence node was there before the kept one, so it is read after it.
+            let presence = self.sessions.server.path(&presence_name(keeper));
+            if has_exited || session.client.check_stat(&presence).await?.is_none() {
+                ended.insert(keeper);
+            }
+        }
+        Ok(ended)
     }
 
     /// The paths of the ephemeral nodes whose processes are known to have exited.
@@ -152,7 +187,7 @@ impl SharedManager {
                 known.insert((*instance).to_owned(), owner);
             }
             if known[*instance].as_ref().is_some_and(|owner| owner.has_exited(this)) {
-                exited.extend(nodes.iter().map(path));
+                exited.extend(nodes.iter().map(path).filter(|path| !is_kept(path)));
             }
         }
         *lock(&self.orphans.owners) = known;

@@ -12,7 +12,7 @@ use crate::model::ids::hex;
 use crate::model::lock::{LockMode, Owner, RequesterId, ResourceId};
 
 /// The maximum length of a container name that spells out the resource.
-const READABLE_MAX: usize = 200;
+pub(super) const READABLE_MAX: usize = 200;
 /// How much of a longer name is kept in front of its hash, for readability.
 const READABLE_PREFIX: usize = 100;
 /// Separates the prefix from the hash. An escaped name never contains it.
@@ -76,10 +76,18 @@ fn escape(text: &str) -> String {
 pub(super) const INSTANCE_DIGITS: usize = 16;
 /// The tag suffix of a persistent node, which outlives its session. Other tags end in a digit.
 const PERSISTENT_SUFFIX: char = 'k';
+/// Precedes the session in the tag of a kept node.
+const SESSION_MARK: char = 's';
 
 /// The tag of the persistent companion of the node with this tag.
 pub(super) fn persistent_tag(tag: &str) -> String {
     format!("{tag}{PERSISTENT_SUFFIX}")
+}
+
+/// The tag of a kept node, which is persistent and has no ephemeral node. It names its session
+/// instead. To 0.5.0, it is the companion of an ended session, and therefore holds its lock.
+pub(super) fn kept_tag(unique: &str, session_id: i64, owner: Owner) -> String {
+    format!("{unique}{SESSION_MARK}{session_id:x}{owner}{PERSISTENT_SUFFIX}")
 }
 
 /// The owner at the end of a tag. Earlier releases write none, and ignore it.
@@ -121,7 +129,13 @@ impl ChildName {
 
     /// For a persistent companion, the tag of its ephemeral node.
     pub(super) fn companion_of(&self) -> Option<&str> {
-        self.tag.strip_suffix(PERSISTENT_SUFFIX)
+        self.tag.strip_suffix(PERSISTENT_SUFFIX).filter(|tag| !tag.contains(SESSION_MARK))
+    }
+
+    /// For a kept node, the id of its session.
+    pub(super) fn kept_by(&self) -> Option<i64> {
+        let (digits, _) = self.tag.split_once(SESSION_MARK)?.1.split_once(['o', 'j'])?;
+        u64::from_str_radix(digits, 16).ok().map(u64::cast_signed)
     }
 
     /// Parses a name. Returns `None` for a node that was created by another program.
@@ -182,6 +196,18 @@ mod tests {
         let names = [container_name(&long("a")), container_name(&long("b"))];
         assert!(names.iter().all(|name| name.len() < READABLE_MAX && resource_of(name).is_none()));
         assert_ne!(names[0], names[1]);
+    }
+
+    #[test]
+    fn a_kept_node_names_its_session_and_is_no_companion() {
+        let name = |tag: &str| ChildName::parse(&format!("x-m-{tag}-0000000001")).unwrap();
+        let owner = Owner::Journal(7);
+        for session in [1, -2] {
+            let kept = name(&kept_tag("a1", session, owner));
+            assert_eq!((kept.kept_by(), kept.owner()), (Some(session), Some(owner)));
+            assert_eq!(kept.companion_of(), None);
+        }
+        assert_eq!(name(&persistent_tag(&format!("a1{owner}"))).kept_by(), None);
     }
 
     #[test]

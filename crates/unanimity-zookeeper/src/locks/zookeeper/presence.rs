@@ -22,8 +22,8 @@ use crate::locks::client::Wire;
 const SILENCE_MS_MIN: u64 = 1_000;
 const SILENCE_MS_MAX: u64 = 8_000;
 
-/// Writes the session's presence node.
-pub(super) async fn renew(session: &Session, server: &Server) -> Result<(), Error> {
+/// Writes the session's presence node, and returns the id of that write.
+pub(super) async fn renew(session: &Session, server: &Server) -> Result<i64, Error> {
     let client = &session.client;
     let path = server.path(&presence_name(client.session_id().0));
     let stat = match client.set_data(&path, b"", None).await {
@@ -34,7 +34,7 @@ pub(super) async fn renew(session: &Session, server: &Server) -> Result<(), Erro
         written => written?,
     };
     session.record_server_time(stat.mtime);
-    Ok(())
+    Ok(stat.mzxid)
 }
 
 impl SharedManager {
@@ -96,7 +96,8 @@ impl SharedManager {
         let Some(session_ms) = Details::from_bytes(&data).and_then(|it| it.session_ms) else {
             return Ok(false);
         };
-        let path = server.path(&presence_name(node.ephemeral_owner));
+        let path =
+            server.path(&presence_name(holder.name.kept_by().unwrap_or(node.ephemeral_owner)));
         let presence = session.client.check_stat(&path).await?;
         let last = presence.map_or(node.mtime, |it| it.mtime.max(node.mtime));
         let limit = (session_ms / 3).clamp(SILENCE_MS_MIN, SILENCE_MS_MAX);

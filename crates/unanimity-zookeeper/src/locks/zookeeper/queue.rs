@@ -16,7 +16,7 @@
 //! Invariants: the result depends only on the set of names. A node cannot be granted while all of
 //! its `nodes_to_watch` exist, so watching those is sufficient.
 
-use crate::model::lock::LockMode;
+use crate::model::lock::{LockMode, Owner};
 use crate::protocol::lock_table::owners::Namesakes;
 
 use super::path::ChildName;
@@ -169,6 +169,17 @@ impl Queue {
         self.entries[ahead].first_blocked.is_some_and(|first| first <= index)
     }
 
+    /// Whether only kept nodes block the entry at `index`. They may be idle.
+    pub(super) fn is_behind_kept_only(&self, index: usize) -> bool {
+        self.blockers(index).all(|ahead| self.entries[ahead].name.kept_by().is_some())
+    }
+
+    /// Whether a process keeps a lock in this mode for this journal.
+    pub(super) fn is_kept_for(&self, mode: LockMode, owner: Option<Owner>) -> bool {
+        let mut granted = self.entries[..self.granted].iter().map(|entry| &entry.name);
+        granted.any(|name| name.mode == mode && name.kept_by().is_some() && name.owner() == owner)
+    }
+
     /// Whether the entry at `index` blocks another one.
     pub(super) fn is_waited_for(&self, index: usize) -> bool {
         self.entries[index].first_blocked.is_some()
@@ -189,7 +200,14 @@ impl Queue {
         if self.entries[index].name.before.is_some() {
             nodes.extend(self.own_lock(index).map(child));
         }
+        // A kept node may be replaced by a lock of this requester, and this one then moves ahead.
+        nodes.extend(self.kept_blockers(index).filter(|at| *at != ahead).map(child));
         nodes
+    }
+
+    fn kept_blockers(&self, index: usize) -> impl Iterator<Item = usize> {
+        let is_kept = |at: &usize| self.entries[*at].name.kept_by().is_some();
+        (0..self.granted).filter(move |at| self.blocks(*at, index)).filter(is_kept)
     }
 
     /// The first granted entry of this entry's requester.
@@ -217,8 +235,9 @@ impl Queue {
         self.entries[index].waits_for.is_none_or(|(_, ahead)| {
             let watched = &self.entries[ahead];
             let mut before = self.entries[..ahead].iter();
-            watched.name.mode == LockMode::Exclusive
-                || before.all(|it| it.holder() == watched.holder())
+            self.kept_blockers(index).all(|at| at == ahead)
+                && (watched.name.mode == LockMode::Exclusive
+                    || before.all(|it| it.holder() == watched.holder()))
         })
     }
 

@@ -321,7 +321,7 @@ impl SessionManager {
         })
     }
 
-    fn end_session(&self, session: &Session, reason: &str) {
+    pub(super) fn end_session(&self, session: &Session, reason: &str) {
         if !session.end() {
             return;
         }

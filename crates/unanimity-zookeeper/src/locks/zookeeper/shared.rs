@@ -18,16 +18,19 @@ use tokio::sync::{Notify, oneshot};
 use zookeeper_client::EventType;
 
 use super::path::{ChildName, INSTANCE_DIGITS};
+use crate::base::clock;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::{Driver, State, Wire, run_timer};
-use crate::locks::{Acquired, WaitId};
+use crate::locks::{Acquired, LockRequest, WaitId};
 use crate::model::lock::{Grant, LockError, LockId, Owner as LockOwner, RequesterId, ResourceId};
 use crate::model::time::Timestamp;
-use crate::protocol::lock_client::{Command, Standing, Timeouts, Validity, Verdict};
+use crate::protocol::lock_client::{Command, Held, Standing, Timeouts, Validity, Verdict};
 
+use super::acquisition::Call;
 use super::detector;
 use super::grant::Watch;
+use super::keeper::Keeper;
 use super::lock_node::{AttemptError, LockNode, unless_transient};
 use super::node_data::{Details, Owner};
 use super::options::Server;
@@ -137,6 +140,11 @@ impl SharedManager {
     pub(super) fn next_tag(&self, owner: Option<LockOwner>) -> String {
         let owner = owner.map(|it| it.to_string()).unwrap_or_default();
         format!("{}{:x}{owner}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
+    }
+
+    pub(super) fn details_of(&self, request: &LockRequest) -> Details {
+        let session_timeout = self.sessions.server.options.session_timeout;
+        Details::of(request, clock::now(), self.owner.clone(), session_timeout)
     }
 
     /// Starts the timer on first use.
@@ -272,7 +280,7 @@ impl SharedManager {
 
     /// `session_manager` decides when a session is suspended, and when it ends. All holders are
     /// notified of a suspension, whichever session has their locks.
-    fn update_validity(&self, state: &mut State<Self>) {
+    pub(super) fn update_validity(&self, state: &mut State<Self>) {
         let sessions = self.pool.live();
         let Some(until) = sessions.iter().map(|it| it.valid_until()).min() else { return };
         let is_suspended = sessions.iter().any(|it| it.is_suspended());
@@ -291,7 +299,7 @@ impl SharedManager {
 
 impl Wire for SharedManager {
     type Granted = Acquired;
-    /// `None` only while a grant is being recorded.
+    /// `None` for a borrowed lock, and while a grant is being recorded.
     type Data = Option<Arc<HeldLock>>;
     type State = Table;
 
@@ -321,7 +329,8 @@ impl Wire for SharedManager {
 
 impl SharedManager {
     /// The session ended, and its locks are lost.
-    pub(super) fn session_ended(&self, session: &Session, reason: &str) {
+    pub(super) fn session_ended(self: &Arc<Self>, session: &Session, reason: &str) {
+        self.stop_keeping(session, reason);
         let lost = self.held_paths(session);
         self.step(|state| lost.iter().for_each(|(id, _)| self.lose(state, id, reason)));
         // The other sessions may have been suspended only with this one.
@@ -337,7 +346,7 @@ impl SharedManager {
     }
 
     /// Compares the session's nodes on the server with the expected ones.
-    pub(super) async fn audit(&self, session: &Arc<Session>) {
+    pub(super) async fn audit(self: &Arc<Self>, session: &Arc<Session>) {
         if let Some(unused) = self.pool.take_unused(session) {
             return self.close_session(unused, None);
         }
@@ -381,7 +390,7 @@ pub(super) struct HeldLock {
 }
 
 impl HeldLock {
-    fn is_in(&self, session: &Session) -> bool {
+    pub(super) fn is_in(&self, session: &Session) -> bool {
         self.room.session.number == session.number
     }
 }
@@ -395,9 +404,20 @@ pub(super) struct Table {
     /// The requests that have been blocked by a silent session.
     pub(super) stalled: HashSet<WaitId>,
     pub(super) tags: HashSet<String>,
+    /// The kept locks of the main session, once a request has allowed them.
+    pub(super) keeper: Option<Box<Keeper>>,
+    /// The requests that are sent once the mutex is unlocked, in this order.
+    pub(super) unsent: Vec<(Call, oneshot::Receiver<LockError>)>,
 }
 
 impl Table {
+    /// Queues a request for nodes of its own.
+    pub(super) fn forward(&mut self, call: Call) {
+        let (cancellation, cancelled) = oneshot::channel();
+        self.cancellations.insert(call.wait, cancellation);
+        self.unsent.push((call, cancelled));
+    }
+
     /// Cancels a request. Returns false if it was already cancelled or has completed.
     pub(super) fn cancel(&mut self, wait: WaitId, error: LockError) -> bool {
         self.cancellations.remove(&wait).is_some_and(|task| task.send(error).is_ok())
@@ -409,7 +429,7 @@ pub(super) fn take(
     state: &mut State<SharedManager>,
     id: &LockId,
     requester: &RequesterId,
-) -> Option<Arc<HeldLock>> {
+) -> Option<Held<Option<Arc<HeldLock>>>> {
     state.client.standing(id).filter(|standing| *standing == Standing::Held)?;
-    state.client.forget(id, requester)?.data
+    state.client.forget(id, requester)
 }

@@ -77,13 +77,14 @@ pub(super) async fn read_deadlock_candidates(
     .await
 }
 
-/// Reads the data of the orphaned locks in these queues, each with the path of its node.
-pub(super) async fn read_orphaned(
+/// Reads the data of the wanted entries of these queues, each with the path of its node.
+pub(super) async fn read_nodes(
     session: &Session,
     server: &Server,
     queues: Vec<(String, Queue)>,
+    is_wanted: impl Fn(&Queue, usize) -> bool,
 ) -> Result<Vec<(Details, String)>, Error> {
-    let snapshots = read_details(session, server, queues, Queue::is_orphaned).await?;
+    let snapshots = read_details(session, server, queues, is_wanted).await?;
     let left = snapshots.into_iter().flat_map(|QueueSnapshot { resource, queue, details }| {
         let container = server.path(&container_name(&resource));
         let path = move |at: usize| format!("{container}/{}", queue.entries()[at].child);
@@ -237,7 +238,8 @@ impl QueueSnapshot {
             resource: self.resource.clone(),
             mode,
             requester: details.requester.clone(),
-            lock_id: token.map(|token| LockId::new(&self.resource, mode, token)),
+            lock_id: token
+                .map(|token| LockId::new(&self.resource, mode, details.sequence.unwrap_or(token))),
             position,
             since,
             expires_at: limit_ms.map(|ms| since + std::time::Duration::from_millis(ms)),

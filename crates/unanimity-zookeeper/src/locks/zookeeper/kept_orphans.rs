@@ -1,0 +1,122 @@
+//! Hands the kept locks of other processes to the coordinations that may have borrowed them.
+//!
+//! A borrower calls a store only if its session was still valid after its begin record. So once the
+//! session has ended, the journal lists every borrower that needs the lock. Invariant: a kept node
+//! is deleted only by the write that gives the last of them a companion in its place.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use zookeeper_client::{CreateMode, Error};
+
+use super::node_data::Details;
+use super::path::{ChildName, persistent_tag, requester_hash};
+use super::queue::Queue;
+use super::session::Session;
+use super::shared::SharedManager;
+use crate::base::reply::answer_of;
+use crate::base::tasks::SpawnBoxed;
+use crate::locks::client::Wire;
+use crate::locks::{LockRequest, Owner, RequesterId};
+use crate::model::ids::ClusterId;
+
+/// How long the journal may take. The next audit tries again.
+const LISTING_MAX: Duration = Duration::from_secs(30);
+/// The most companions in one write, which stays far below the server's limit.
+const COMPANIONS_MAX: usize = 50;
+
+impl SharedManager {
+    /// Tells the engines of a journal that a coordination is waiting behind a kept lock.
+    pub(super) fn report_behind_kept(&self, requester: &RequesterId, journal: Option<&ClusterId>) {
+        for listener in self.driver().listeners() {
+            if listener.journal().as_ref() == journal {
+                listener.behind_kept(requester);
+            }
+        }
+    }
+
+    /// Replaces the kept nodes of ended sessions, in the background.
+    pub(super) fn replace_kept(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        mut nodes: Vec<(Details, String)>,
+    ) {
+        for listener in self.driver().listeners() {
+            let Some(journal) = listener.journal().filter(|_| !nodes.is_empty()) else { continue };
+            let owner = Some(Owner::of_journal(&journal));
+            let is_own = |(_, path): &mut (Details, String)| {
+                name_at(path).is_some_and(|(_, name)| name.owner() == owner)
+            };
+            let own: Vec<_> = nodes.extract_if(.., is_own).collect();
+            if own.is_empty() {
+                continue;
+            }
+            let (shared, session) = (Arc::clone(self), Arc::clone(session));
+            self.handle.spawn_boxed(async move {
+                let replacing = async {
+                    let listing = answer_of(|reply| listener.borrowed_locks(reply));
+                    let Ok(Ok(borrowed)) = timeout(LISTING_MAX, listing).await else { return };
+                    for (details, path) in own {
+                        let open = borrowed.iter().filter(|it| it.resource == details.resource);
+                        match shared.replace(&session, &path, open.collect()).await {
+                            Ok(()) => shared.orphans.audit_due.notify_one(),
+                            // Another process may have been faster.
+                            Err(error) => tracing::debug!(%error, path, "could not replace a lock"),
+                        }
+                    }
+                };
+                session.until_ended(replacing).await;
+            });
+        }
+        // If their journal is lost, they can only be released by name.
+        for (details, path) in nodes {
+            self.remember_paths(&details.requester, vec![path]);
+        }
+    }
+
+    /// Of two borrowers that conflict, the first in `open` holds the lock, and the other waits.
+    async fn replace(
+        &self,
+        session: &Session,
+        path: &str,
+        mut open: Vec<&LockRequest>,
+    ) -> Result<(), Error> {
+        let Some((container, kept)) = name_at(path) else { return Ok(()) };
+        let queue = Queue::of(session.client.list_children(container).await?);
+        let has_node = |holder: String| {
+            let mut granted = queue.entries()[..queue.granted()].iter().map(|entry| &entry.name);
+            granted.any(|it| {
+                (&it.requester_hash, it.mode, it.owner()) == (&holder, kept.mode, kept.owner())
+                    && it.companion_of().is_some()
+            })
+        };
+        open.retain(|it| it.mode == kept.mode && !has_node(requester_hash(&it.requester)));
+        let options = CreateMode::PersistentSequential.with_acls(self.sessions.server.acls());
+        let mut rest = &open[..];
+        loop {
+            let (some, later) = rest.split_at(rest.len().min(COMPANIONS_MAX));
+            let mut writer = session.client.new_multi_writer();
+            for request in some {
+                let holder = requester_hash(&request.requester);
+                let tag = persistent_tag(&self.next_tag(kept.owner()));
+                let prefix = ChildName::prefix(kept.mode, &holder, &tag, Some(kept.sequence));
+                let data = self.details_of(request).to_bytes();
+                writer.add_create(&format!("{container}/{prefix}"), &data, &options)?;
+            }
+            if later.is_empty() {
+                writer.add_delete(path, None)?;
+                return Ok(writer.commit().await.map(drop)?);
+            }
+            writer.add_check_version(path, -1)?;
+            writer.commit().await?;
+            rest = later;
+        }
+    }
+}
+
+/// The container and the name of a node.
+fn name_at(path: &str) -> Option<(&str, ChildName)> {
+    let (container, child) = path.rsplit_once('/')?;
+    Some((container, ChildName::parse(child)?))
+}
