@@ -50,7 +50,7 @@ class PrepareRequest:
     """The argument of a store's `prepare_transaction`: the operations to save for a later commit.
 
     `fencing_tokens` maps each resource that the coordination has locked to the lock's fencing
-    token, a number that increases with each grant of the lock. Each token is an `int` with an extra
+    token, a number that increases between conflicting grants. Each token is an `int` with an extra
     attribute, `lock_type`, whose value is the lock's mode, such as "exclusive" or
     "intent_exclusive". If you use only exclusive locks, you can ignore the attribute.
 

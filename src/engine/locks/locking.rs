@@ -275,7 +275,9 @@ impl EngineState {
             ..core.lock_request(id, lock)
         };
         let (asked, is_resumed) = (entry.machine.request(), entry.locks.is_resumed);
-        let may_borrow = !is_resumed && borrows(asked);
+        // The requests in a line for kept locks may be waiting for this one's caller.
+        let has_caller_locks = !entry.origin.locks.is_empty() || entry.origin.shares_locks();
+        let may_borrow = !is_resumed && !has_caller_locks && borrows(asked);
         let is_needed = |lock: &&PlannedLock| {
             let is_lent = entry.origin.lenders.contains_key(&lock.resource);
             is_resumed || !is_lent && !asked.is_held_by_caller(lock.resource.as_str())

@@ -37,6 +37,7 @@ use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::recovery::reports::Collector;
+use crate::engine::table::Entry;
 
 /// The maximum number of coordinations looked up per notification. The next notification continues
 /// from there.
@@ -64,7 +65,11 @@ impl EngineState {
     pub(crate) fn pass_kept(&mut self, core: &Core, id: &CoordinationId) {
         let Some(key) = self.table.slot_of(id) else { return };
         let entry = self.table.get(key).filter(|entry| entry.locks.is_reacquiring);
-        if entry.is_some_and(|entry| borrows(entry.machine.request())) {
+        let may_have_borrowed = |entry: &Entry| {
+            let (request, mut locks) = (entry.machine.request(), entry.machine.locks().iter());
+            borrows(request) && !locks.any(|it| request.is_held_by_caller(it.resource.as_str()))
+        };
+        if entry.is_some_and(may_have_borrowed) {
             self.step(core, key, Input::Locked { tokens: Vec::new() });
         }
     }

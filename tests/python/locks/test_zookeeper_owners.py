@@ -78,17 +78,40 @@ async def test_a_borrowed_lock_stays_until_a_service_can_finish_its_transaction(
         return held == {("counter", "frozen"), ("counter/n", "frozen")}
 
     options, counter = options_of(request, postgres, LONG_SESSION_MS), Counter(tmp_path)
-    (tmp_path / "apply.SIGKILL").touch()
-    with running(borrower, tmp_path, options) as process:
-        assert await asyncio.to_thread(process.wait) == -signal.SIGKILL
-    unable = service_of({"other": MemoryStore()}, options)
-    async with unable.lock_manager as locks, unable:
-        await until(is_orphaned)
-        assert not (await locks.acquire_lock("counter/n", "exclusive", "ann", 0)).acquired
+    # A closed service stays among its manager's listeners, and must not take the other's place.
+    closed = service_of({"other": MemoryStore()}, options)
+    async with closed.lock_manager as locks:
+        async with closed:
+            pass
+        (tmp_path / "apply.SIGKILL").touch()
+        with running(borrower, tmp_path, options) as process:
+            assert await asyncio.to_thread(process.wait) == -signal.SIGKILL
+        async with service_of({"other": MemoryStore()}, options | {"lock_manager": locks}):
+            await until(is_orphaned)
+            assert not (await locks.acquire_lock("counter/n", "exclusive", "ann", 0)).acquired
     able = service_of({"counter": counter}, options)
     async with able.lock_manager, able:
         assert (await able.coordinate_transaction(NEXT)).success
     assert list(counter.writes().items()) == [("frozen", 1), ("next", 2)]
+
+
+async def test_a_transaction_in_a_block_borrows_nothing(request, postgres):
+    """It would wait behind the process's transactions that wait for its block."""
+
+    class Watching(MemoryStore):
+        async def prepare_transaction(self, request):
+            holders[:] = [it.requester_id for it in await other.check_lock_status("notes/k")]
+            return await super().prepare_transaction(request)
+
+    options, holders = options_of(request, postgres, LONG_SESSION_MS), []
+    service = service_of({"notes": Watching()}, options)
+    other = ZooKeeperLockManager(*options["lock_manager"][1])
+    async with other, service.lock_manager, service:
+        async with service.transaction() as tx:
+            tx.on("notes").put("first", 1)
+        async with service.lock("job"), service.transaction("inner") as tx:
+            tx.on("notes").put("k", 1)
+    assert holders == ["inner"]
 
 
 @pytest.mark.long

@@ -40,15 +40,16 @@ impl SharedManager {
     pub(super) fn replace_kept(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        mut nodes: Vec<(Details, String)>,
+        nodes: Vec<(Details, String)>,
     ) {
+        let mut owners = Vec::new();
+        // Each engine of a journal is asked, because a closed one does not respond.
         for listener in self.driver().listeners() {
             let Some(journal) = listener.journal().filter(|_| !nodes.is_empty()) else { continue };
             let owner = Some(Owner::of_journal(&journal));
-            let is_own = |(_, path): &mut (Details, String)| {
-                name_at(path).is_some_and(|(_, name)| name.owner() == owner)
-            };
-            let own: Vec<_> = nodes.extract_if(.., is_own).collect();
+            owners.push(owner);
+            let own = nodes.iter().filter(|(_, path)| owner_at(path) == owner);
+            let own: Vec<_> = own.cloned().collect();
             if own.is_empty() {
                 continue;
             }
@@ -70,7 +71,7 @@ impl SharedManager {
             });
         }
         // If their journal is lost, they can only be released by name.
-        for (details, path) in nodes {
+        for (details, path) in nodes.into_iter().filter(|it| !owners.contains(&owner_at(&it.1))) {
             self.remember_paths(&details.requester, vec![path]);
         }
     }
@@ -84,11 +85,13 @@ impl SharedManager {
     ) -> Result<(), Error> {
         let Some((container, kept)) = name_at(path) else { return Ok(()) };
         let queue = Queue::of(session.client.list_children(container).await?);
+        // A companion in another place may be that of a pending request, which can still fail.
         let has_node = |holder: String| {
             let mut granted = queue.entries()[..queue.granted()].iter().map(|entry| &entry.name);
             granted.any(|it| {
                 (&it.requester_hash, it.mode, it.owner()) == (&holder, kept.mode, kept.owner())
                     && it.companion_of().is_some()
+                    && it.before.unwrap_or(it.sequence) == kept.sequence
             })
         };
         open.retain(|it| it.mode == kept.mode && !has_node(requester_hash(&it.requester)));
@@ -113,6 +116,10 @@ impl SharedManager {
             rest = later;
         }
     }
+}
+
+fn owner_at(path: &str) -> Option<Owner> {
+    name_at(path)?.1.owner()
 }
 
 /// The container and the name of a node.
