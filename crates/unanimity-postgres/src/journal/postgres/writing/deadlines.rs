@@ -7,6 +7,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use crate::base::sync::lock;
+use crate::journal::postgres::error::{Result, StorageError};
 use crate::journal::postgres::values::Timestamptz;
 use crate::journal::queue::Pending;
 use crate::model::record::Record;
@@ -15,7 +16,7 @@ use crate::model::time::Timestamp;
 /// No connection delays a statement for longer, so a higher limit is not worth its check.
 const LIMIT_MAX: Duration = Duration::from_secs(3_600);
 
-pub(crate) const LATE: &str = "it has not taken the request within the retention period, so an \
+const LATE: &str = "it has not taken the request within the retention period, so an \
     earlier request with this id may have been executed and removed";
 
 /// The deadlines of begins.
@@ -48,10 +49,15 @@ impl Deadlines {
         self.of(pending).is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// The first deadline in a batch, by the server's clock.
-    pub(crate) fn on_server(&self, batch: &[&Pending]) -> Option<Timestamptz> {
-        let first = batch.iter().filter_map(|pending| self.of(pending)).min()?;
-        let (on_server, sent_at) = (*lock(&self.server_clock))?;
-        Some(Timestamptz(on_server + first.saturating_duration_since(sent_at)))
+    /// Returns the first deadline in a batch by the server's clock, or fails if it has passed.
+    pub(crate) fn check(&self, batch: &[&Pending]) -> Result<Option<Timestamptz>> {
+        let Some(first) = batch.iter().filter_map(|it| self.of(it)).min() else { return Ok(None) };
+        if first <= Instant::now() {
+            return Err(StorageError::Unavailable(LATE.to_owned()));
+        }
+        let on_server = |(time, sent_at): (Timestamp, Instant)| {
+            Timestamptz(time + first.saturating_duration_since(sent_at))
+        };
+        Ok(lock(&self.server_clock).map(on_server))
     }
 }

@@ -16,7 +16,6 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::batch;
 use super::batch::{Statements, Written};
-use super::deadlines::LATE;
 use super::operations::{self, MissingOperations};
 use super::queue::{Request, Work};
 use super::rewind::{self, LastCommit};
@@ -285,9 +284,7 @@ impl<'a> Writer<'a> {
                 Err(StorageError::Aborted) => continue,
                 loaded => loaded?,
             };
-            if batch.iter().any(|pending| self.inner.deadlines.is_late(pending)) {
-                return Err(StorageError::Unavailable(LATE.to_owned()));
-            }
+            let deadline = self.inner.deadlines.check(batch)?;
             let Some((connection, statements)) = &self.connection else { continue };
             let written = adopt::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
@@ -309,13 +306,10 @@ impl<'a> Writer<'a> {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
                 let rows = (&changes[..], decisions.as_ref());
-                let deadline = self.inner.deadlines.on_server(batch);
                 batch::write(connection, statements, rows, has_runs, is_locking, deadline).await
             };
             match &written {
-                Ok(_) if is_locking => {
-                    written = connection.commit().await.and(written);
-                }
+                Ok(_) if is_locking => written = connection.commit().await.and(written),
                 // After any other error, the connection is closed.
                 Err(
                     StorageError::Conflict | StorageError::Aborted | StorageError::InvalidData(_),
