@@ -92,6 +92,7 @@ fn holders(caller: &Caller, resource: &str) -> Vec<String> {
 #[derive(Default)]
 struct Engine {
     open: Vec<LockRequest>,
+    is_closed: bool,
     left: Mutex<Vec<RequesterId>>,
     behind_kept: Mutex<Vec<RequesterId>>,
 }
@@ -114,7 +115,9 @@ impl LockListener for Engine {
     }
 
     fn borrowed_locks(&self, reply: LockReply<Vec<LockRequest>>) {
-        reply.send(Ok(self.open.clone()));
+        if !self.is_closed {
+            reply.send(Ok(self.open.clone()));
+        }
     }
 }
 
@@ -321,6 +324,7 @@ fn the_kept_locks_of_an_ended_session_go_to_the_open_transactions() {
     hold(&dying, "unrecorded", "unrecorded");
     let survivor = Caller::at(&server.address());
     let engine = Arc::new(Engine { open: locks("k", "open"), ..Engine::default() });
+    survivor.manager.listen(Arc::new(Engine { is_closed: true, ..Engine::default() }));
     survivor.manager.listen(engine.clone());
     let next = survivor.begin(request("s/k", Exclusive, "next"));
     let protected = |it: LockRequest| LockRequest { is_protected: true, ..it };
@@ -334,12 +338,19 @@ fn the_kept_locks_of_an_ended_session_go_to_the_open_transactions() {
         (dying.listener.lost.lock().unwrap().len() == 4).then_some(())
     });
     assert!(!dying.manager.is_held(&borrowed.lock_id));
-    let adopted = adopter.wait().unwrap().grants.remove(1);
-    assert!(adopted.fencing_token > borrowed.fencing_token);
+    let adopted = adopter.wait().unwrap().grants;
+    assert!(adopted[1].fencing_token > borrowed.fencing_token);
     for key in ["s/idle", "s/unrecorded"] {
         survivor.take(request(key, Exclusive, "other")).unwrap();
     }
-    assert_eq!(survivor.release(&adopted.lock_id, "open"), Ok(true));
+    eventually("no kept node is left", || {
+        let is_kept = |it: &String| it.starts_with("unanimity.kept.");
+        (!holders(&survivor, "s").iter().any(is_kept)).then_some(())
+    });
+    for grant in &adopted {
+        assert_eq!(survivor.release(&grant.lock_id, "open"), Ok(true));
+    }
+    assert_eq!(holders(&survivor, "s"), ["open"]);
     let open = RequesterId::new("open").unwrap();
     eventually("it is reported", || engine.left.lock().unwrap().contains(&open).then_some(()));
     assert_eq!(holders(&survivor, "s/k"), ["open"]);

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use zookeeper_client::{Error, MultiReadResult, Stat};
 
 use super::path::{container_name, resource_of};
-use super::queue::Queue;
+use super::queue::{Queue, QueueEntry};
 use crate::locks::WaitForGraph;
 use crate::model::lock::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
 use crate::protocol::claim::Claim;
@@ -26,6 +26,8 @@ use super::session::{ErrorKind, Session};
 
 /// The maximum number of nodes read by one request.
 pub(super) const READS_MAX: usize = 200;
+/// How often a query starts again. A busy process deletes kept nodes all the time.
+const REREADS_MAX: usize = 2;
 
 /// A resource's queue, with the data of its relevant nodes.
 pub(super) struct QueueSnapshot {
@@ -49,14 +51,23 @@ pub(super) async fn read(
     resource: Option<&ResourceId>,
     only_waits: bool,
 ) -> Result<Vec<QueueSnapshot>, Error> {
+    let is_kept = |entry: &&QueueEntry| entry.name.kept_by().is_some();
+    let mut rereads = 0;
     loop {
         let reading = async {
             let queues = read_queues(session, server, resource, only_waits).await?;
-            read_details(session, server, queues, |_, _| true).await
+            let kept = queues.iter().flat_map(|(_, it)| it.entries()).filter(is_kept).count();
+            let snapshots = read_details(session, server, queues, |_, _| true).await?;
+            let found = snapshots
+                .iter()
+                .flat_map(|it| it.details.keys().map(|at| &it.queue.entries()[*at]));
+            Ok::<_, Error>((found.filter(is_kept).count() < kept, snapshots))
         };
         match reading.await {
             Err(error) if ErrorKind::of(&error) == ErrorKind::Transient => {}
-            result => return result,
+            // A kept node that has vanished may have been replaced by the nodes of its borrower.
+            Ok((true, _)) if rereads < REREADS_MAX => rereads += 1,
+            result => return result.map(|(_, snapshots)| snapshots),
         }
     }
 }
