@@ -166,6 +166,8 @@ pub(crate) struct Core {
     pub(crate) store_waits: Waits,
     /// An empty lock list, shared by all coordinations without locks.
     pub(crate) no_locks: Arc<[PlannedLock]>,
+    /// The number of rejections that wait for the journal to say whether they concern a repeat.
+    pub(crate) unsent_rejections: AtomicU64,
     /// The number of deadlocks that the lock manager has reported.
     pub(crate) deadlocks: AtomicU64,
     pub(crate) journal_health: Arc<JournalHealth>,
@@ -210,6 +212,7 @@ impl Core {
             waits: Arc::default(),
             store_waits: Waits::default(),
             no_locks: Arc::default(),
+            unsent_rejections: AtomicU64::new(0),
             deadlocks: AtomicU64::new(0),
             journal_health: Arc::default(),
             dependencies: Dependencies::default(),
@@ -355,7 +358,7 @@ impl Core {
                         state.handle(self, message);
                     }
                     state.flush(self);
-                    state.respond_to_close();
+                    state.respond_to_close(self);
                 });
                 if let Err(panic) = catch_unwind(work) {
                     self.stop_after_panic(state, panic.as_ref());

@@ -198,8 +198,9 @@ impl EngineState {
     }
 
     /// Responds to the caller of `close` if the engine is idle.
-    pub(crate) fn respond_to_close(&mut self) {
+    pub(crate) fn respond_to_close(&mut self, core: &Core) {
         if std::mem::take(&mut self.is_idle)
+            && core.unsent_rejections.load(Ordering::SeqCst) == 0
             && let Some(reply) = self.closing.take()
         {
             reply.send(Ok(()));

@@ -710,6 +710,7 @@ impl Core {
         began_at: Timestamp,
     ) {
         let Some(core) = self.this.upgrade().filter(|_| !callers.is_empty()) else { return };
+        self.unsent_rejections.fetch_add(1, Ordering::SeqCst);
         self.ports.runtime.spawn_boxed(async move {
             let follow = |follower| core.post_follow(request.id.clone(), follower);
             let found = answer_of(|reply| core.find_stored(&request.id, reply));
@@ -738,6 +739,10 @@ impl Core {
                         }
                     }
                 }
+            }
+            let is_last = core.unsent_rejections.fetch_sub(1, Ordering::SeqCst) == 1;
+            if is_last && core.is_closing.load(Ordering::SeqCst) {
+                core.post_work(|state, _| state.close_when_idle());
             }
         });
     }
