@@ -5,7 +5,7 @@
 //! `batch` creates its `lock_node`s, and `grant` waits for one that is blocked. `containers` has
 //! their parents. `shared` has the nodes of this process's locks, and handles their release and
 //! loss; `orphans` handles those of dead processes, and `presence` finds silent ones.
-//! `keeper` lends kept locks to transactions, whose nodes `kept_nodes` writes in shared requests.
+//! `kept` lends kept locks to transactions, and writes their nodes in shared requests.
 //! `restoring` replaces the locks that the ensemble has lost with its data.
 //! `session_manager` opens each `session` of the `session_pool` and detects when it ends, and
 //! `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
@@ -21,9 +21,7 @@ mod batch;
 mod containers;
 mod detector;
 mod grant;
-mod keeper;
-mod kept_nodes;
-mod kept_orphans;
+mod kept;
 mod lock_node;
 mod no_delay;
 mod node_data;
@@ -58,7 +56,7 @@ use crate::protocol::lock_client::Standing;
 use crate::protocol::lock_table::owners::are_rivals;
 
 use self::acquisition::{Acquisition, Call};
-use self::keeper::Released;
+use self::kept::Released;
 use self::node_data::{Details, as_millis_u64};
 use self::options::Server;
 pub use self::options::{ZooKeeperCredentials, ZooKeeperOptions, ZooKeeperTlsFiles};

@@ -3,7 +3,7 @@
 //! Invariants: another session's ephemeral node is deleted only if this machine's kernel shows that
 //! its process has exited. A frozen process could still write to a store, so neither a takeover nor
 //! a lost connection is proof. A companion is deleted only when an engine says that its
-//! coordination is over. `kept_orphans` turns the kept nodes of ended sessions into companions.
+//! coordination is over. `kept::orphans` turns the kept nodes of ended sessions into companions.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};

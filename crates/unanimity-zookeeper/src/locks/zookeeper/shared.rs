@@ -30,7 +30,7 @@ use crate::protocol::lock_client::{Command, Held, Standing, Timeouts, Validity, 
 use super::acquisition::Call;
 use super::detector;
 use super::grant::Watch;
-use super::keeper::Keeper;
+use super::kept::Keeper;
 use super::lock_node::{AttemptError, LockNode, unless_transient};
 use super::node_data::{Details, Owner};
 use super::options::Server;

@@ -10,14 +10,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use zookeeper_client::{CreateMode, Error};
 
-use super::node_data::Details;
-use super::path::{ChildName, persistent_tag, requester_hash};
-use super::queue::Queue;
-use super::session::Session;
-use super::shared::SharedManager;
 use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::Wire;
+use crate::locks::zookeeper::node_data::Details;
+use crate::locks::zookeeper::path::{ChildName, persistent_tag, requester_hash};
+use crate::locks::zookeeper::queue::Queue;
+use crate::locks::zookeeper::session::Session;
+use crate::locks::zookeeper::shared::SharedManager;
 use crate::locks::{LockRequest, Owner, RequesterId};
 use crate::model::ids::ClusterId;
 
@@ -28,7 +28,11 @@ const COMPANIONS_MAX: usize = 50;
 
 impl SharedManager {
     /// Tells the engines of a journal that a coordination is waiting behind a kept lock.
-    pub(super) fn report_behind_kept(&self, requester: &RequesterId, journal: Option<&ClusterId>) {
+    pub(in crate::locks::zookeeper) fn report_behind_kept(
+        &self,
+        requester: &RequesterId,
+        journal: Option<&ClusterId>,
+    ) {
         for listener in self.driver().listeners() {
             if listener.journal().as_ref() == journal {
                 listener.behind_kept(requester);
@@ -37,7 +41,7 @@ impl SharedManager {
     }
 
     /// Replaces the kept nodes of ended sessions, in the background.
-    pub(super) fn replace_kept(
+    pub(in crate::locks::zookeeper) fn replace_kept(
         self: &Arc<Self>,
         session: &Arc<Session>,
         nodes: Vec<(Details, String)>,

@@ -14,21 +14,21 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteError, MultiWriter};
 
-use super::containers::{self, Parent};
-use super::keeper::{Borrowed, Keeper, Signals};
-use super::lock_node::{NAME_BYTES, child_of};
-use super::node_data::{Details, token_of};
-use super::options::Server;
-use super::path::{
+use super::{Borrowed, Keeper, Signals};
+use crate::locks::LockRequest;
+use crate::locks::client::{State, Wire};
+use crate::locks::zookeeper::containers::{self, Parent};
+use crate::locks::zookeeper::lock_node::{NAME_BYTES, child_of};
+use crate::locks::zookeeper::node_data::{Details, token_of};
+use crate::locks::zookeeper::options::Server;
+use crate::locks::zookeeper::path::{
     ChildName, READABLE_MAX, SEQUENCE_EXHAUSTED, container_name, kept_tag, persistent_tag,
     presence_name, requester_hash,
 };
-use super::presence;
-use super::queue::Queue;
-use super::session::{ErrorKind, REQUEST_BYTES_MAX, Session, describe};
-use super::shared::{HeldLock, InFlight, SharedManager, Table};
-use crate::locks::LockRequest;
-use crate::locks::client::{State, Wire};
+use crate::locks::zookeeper::presence;
+use crate::locks::zookeeper::queue::Queue;
+use crate::locks::zookeeper::session::{ErrorKind, REQUEST_BYTES_MAX, Session, describe};
+use crate::locks::zookeeper::shared::{HeldLock, InFlight, SharedManager, Table};
 use crate::model::lock::{RequesterId, ResourceId};
 use crate::protocol::kept_locks::{Finding, Lock, Tenure};
 

@@ -1,8 +1,11 @@
-//! Drives `protocol::kept_locks` for the main session. `kept_nodes` does its work on the server.
+//! Drives `protocol::kept_locks` for the main session. `nodes` does its work on the server.
 //!
 //! A loan is a lock of the lock client that has no nodes until it is named. Invariants: a loan is
 //! made only while the session is valid, and is lost with it. The kept nodes of an ended session
-//! are never deleted from here, because their borrowers may still be open (`kept_orphans`).
+//! are never deleted from here, because their borrowers may still be open (`orphans`).
+
+mod nodes;
+mod orphans;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,8 +15,8 @@ use futures_util::future::{join, join_all};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use self::nodes::{Job, KeptNode, Task};
 use super::acquisition::Call;
-use super::kept_nodes::{self, Job, KeptNode, Task};
 use super::node_data::token_of;
 use super::presence;
 use super::session::{Room, Session};
@@ -38,7 +41,7 @@ pub(super) struct Keeper {
     pub(super) session: Arc<Session>,
     pub(super) machine: KeptLocks,
     pub(super) loans: HashMap<LockId, Borrowed>,
-    pub(super) jobs: VecDeque<Job>,
+    jobs: VecDeque<Job>,
     /// The requests that wait in the machine, with room for the nodes that would name their loans.
     waiting: BTreeMap<WaitId, (Call, Vec<Room>)>,
     nodes: HashMap<Tenure, Arc<KeptNode>>,
@@ -175,7 +178,7 @@ impl SharedManager {
         let (shared, session) = (Arc::clone(self), Arc::clone(session));
         self.handle.spawn_boxed(async move {
             let mut batch = Vec::new();
-            let writing = kept_nodes::run(&shared, &session, &signals, &mut batch);
+            let writing = nodes::run(&shared, &session, &signals, &mut batch);
             session.until_ended(join(writing, shared.run_ticks(&session, &signals))).await;
             shared.stop_keeping(&session, "its session ended");
             shared.state().wire.forget_tags(batch);
@@ -231,7 +234,7 @@ impl SharedManager {
             && client.waits_of(requester).len() == 1
             && !client.has_stale(requester);
         let with_room = |request: &LockRequest| {
-            let bytes = kept_nodes::path_bytes(&self.sessions.server, &request.resource);
+            let bytes = nodes::path_bytes(&self.sessions.server, &request.resource);
             lock_of(request).filter(|_| request.lease.is_none()).zip(keeper.session.reserve(bytes))
         };
         let admitted: Option<(Vec<Lock>, Vec<Room>)> =
@@ -282,7 +285,7 @@ impl SharedManager {
             let held = shared::take(state, lock_id, requester)?;
             let Some(keeper) = &mut state.wire.keeper else { return held.data.map(Released::Node) };
             let was_held = keeper.session.is_alive();
-            let heritage = held.data.as_ref().filter(|it| kept_nodes::is_heritable(it, keeper));
+            let heritage = held.data.as_ref().filter(|it| nodes::is_heritable(it, keeper));
             if let Some(lock) = lock_of(&held.request).filter(|it| it.mode == LockMode::Exclusive)
                 && let Some(tenure) =
                     keeper.machine.vacate(now, (requester, &lock), was_held && heritage.is_some())
