@@ -11,12 +11,14 @@ use sha2::{Digest, Sha256};
 
 use crate::base::reply::{Lost, Reply};
 use crate::events::BusEvent;
+use crate::journal::{JournalError, StoredCoordination};
 use crate::model::ids::{CoordinationId, ID_CHARACTERS_MAX, hex};
 use crate::model::notes::REFERENCES_KEY;
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::Work;
+use crate::model::time::Timestamp;
 use crate::model::trace::{event_trace, trace_entries};
 use crate::model::value::{Entry, Value};
 use crate::protocol::choreography::Route;
@@ -114,10 +116,28 @@ impl Core {
         let step = step.ok().filter(|_| slip.work == Work::Compensate);
         let hop = Hop { slip, route, operation, carried_for, reply };
         let submit = self.reply(move |core, request: Result<_, EngineError>| match request {
-            Ok(request) => core.submit_hop(hop, request),
+            Ok(request) => core.submit_unless_removed(hop, request),
             Err(error) => hop.reply.send(failed(error)),
         });
         self.inherit_stores(request, step, submit);
+    }
+
+    /// An old slip may have outlasted its saga, and then no hop's id would show that it has run.
+    fn submit_unless_removed(&self, hop: Hop, request: Arc<CoordinationRequest>) {
+        let most = self.unseen_max().filter(|_| self.has_all_hops());
+        let is_old = |at: &Timestamp| most.is_some_and(|most| self.clock.now().since(*at) > most);
+        let Some(began_at) = hop.slip.began_at.filter(is_old) else {
+            return self.submit_hop(hop, request);
+        };
+        let saga = hop.slip.request.id.clone();
+        let is_open =
+            move |it: &StoredCoordination| it.completed_at.is_none() && it.created_at <= began_at;
+        let reply = self.reply(move |core, found: Result<Vec<_>, JournalError>| match found {
+            Ok(found) if found.iter().any(is_open) => core.submit_hop(hop, request),
+            Ok(_) => hop.reply.send(HopEnd::Outdated),
+            Err(error) => hop.reply.send(failed(error)),
+        });
+        self.ports.journal.find_states(vec![saga], reply);
     }
 
     fn submit_hop(&self, hop: Hop, request: Arc<CoordinationRequest>) {

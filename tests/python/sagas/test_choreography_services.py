@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,7 @@ from unanimity import (
     JournalEventBus,
     OperationResult,
 )
+from unanimity._coordination.internals import Internals
 from waiting import until
 
 
@@ -103,3 +105,24 @@ async def test_the_event_of_a_local_step_is_published_while_the_next_step_runs(t
         await until(lambda: events and "do pay" in log)
         stores["pay"].is_open.set()
         assert (await sent).success
+
+
+@pytest.mark.long
+async def test_a_slip_that_outlasts_its_saga_is_dropped(tmp_path):
+    log, slips, journal = [], [], tmp_path / "j.db"
+    config = {"retention": {"finished_days": 1e-5, "retention_interval_seconds": 1}}
+    async with (
+        JournalEventBus(journal) as bus,
+        CoordinationService({"pay": Store("pay", log)}, journal=journal, config=config) as worker,
+        CoordinationService({}, journal=journal, config=config) as front,
+    ):
+        await bus.subscribe("unanimity.step:pay", slips.append)
+        request = replace(saga("pay"), timeout_seconds=600)
+        assert (await front.coordinate_transaction(request)).success
+        ended = time.monotonic()
+        await until(lambda: slips and time.monotonic() > ended + 5.5, "the end of the retention")
+        await Internals(worker).remove_finished(0)
+        await bus.publish_event(slips[0] | {"event_id": "again"})
+        # Its slip is delivered after that one.
+        assert (await front.coordinate_transaction(replace(request, coordination_id="s2"))).success
+    assert log == ["do pay"] * 2
