@@ -97,7 +97,7 @@ def emptied(tmp_path):
         pytest.skip("ZooKeeper is not installed")
 
     @asynccontextmanager
-    async def start():
+    async def start(is_new=False):
         async def token():
             with suppress(LockError):
                 async with locks.lock("other", "exclusive", "ann") as lock:
@@ -121,10 +121,16 @@ def emptied(tmp_path):
                 server.kill()
                 shutil.rmtree(server.folder / "data" / "version-2")
                 await asyncio.to_thread(server.start)
-                # The store would reject a token that is lower than that of `first`.
-                await until(has_caught_up, "a higher token")
                 try:
-                    yield service, store
+                    if is_new:
+                        manager = ZooKeeperLockManager(server.hosts, **SESSION)
+                        settings = {"journal": tmp_path / "j", "lock_manager": manager}
+                        async with manager, CoordinationService({"s": store}, **settings) as new:
+                            yield new, store
+                    else:
+                        # The store would reject a token that is lower than that of `first`.
+                        await until(has_caught_up, "a higher token")
+                        yield service, store
                 finally:
                     store.is_open.set()
                     await committing
@@ -138,6 +144,14 @@ async def test_a_store_keeps_a_prepared_key_after_zookeeper_is_emptied(emptied):
         with pytest.raises(TransactionAborted, match="the prepared transaction 'first'"):
             async with service.transaction(consistency_level="session") as tx:
                 tx.on(store).put("n", 2)
+
+
+@pytest.mark.long
+async def test_a_service_that_starts_after_zookeeper_is_emptied_respects_open_work(emptied):
+    async with emptied(is_new=True) as (service, store):
+        with pytest.raises(LockError, match="'first'"):
+            async with service.transaction() as tx:
+                await tx.lock(store, "n", timeout_seconds=1)
 
 
 @pytest.mark.long

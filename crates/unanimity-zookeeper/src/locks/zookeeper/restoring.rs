@@ -1,8 +1,8 @@
 //! Locks the keys of open coordinations again after the ensemble has lost its data.
 //!
-//! A new session compares the lock root with the one that the manager knows. If it is another, the
-//! engines list the locks of their journals, which become orphaned locks. Invariant: until then,
-//! this manager requests only the locks of coordinations that are already in a journal.
+//! A new session compares the lock root with the one that the manager knows. If it is another, or is
+//! missing, the engines list the locks of their journals, which become orphaned locks. Invariant:
+//! until then, this manager requests only the locks of coordinations that are already in a journal.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,7 +47,8 @@ impl SharedManager {
         let Restoring { unchecked, pending } = &self.restoring;
         if unchecked.load(Ordering::Acquire) <= session.number {
             let known = self.token_space();
-            let is_lost = known.is_some() && self.read_root(session).await? != known;
+            let root = self.read_root(session).await?;
+            let is_lost = root.is_none() || known.is_some() && root != known;
             // The count rises before another request can see that the session is checked.
             let is_first = pending.send_if_modified(|count| {
                 let is_new =
@@ -67,10 +68,13 @@ impl SharedManager {
     }
 
     fn ask_engines(self: &Arc<Self>) {
-        tracing::warn!(
-            server = self.sessions.server.hosts,
-            "ZooKeeper has lost its data; locking the keys of the open coordinations again"
-        );
+        // Otherwise the ensemble may simply be new.
+        if self.token_space().is_some() {
+            tracing::warn!(
+                server = self.sessions.server.hosts,
+                "ZooKeeper has lost its data; locking the keys of the open coordinations again"
+            );
+        }
         for listener in self.driver().listeners() {
             self.restoring.pending.send_modify(|count| *count += 1);
             if !listener.table_lost() {
