@@ -60,8 +60,8 @@ pub(crate) enum Link {
 pub(crate) enum Hold {
     /// The begin record waits until its blocks, or those of an earlier one, are confirmed.
     UnconfirmedBlock = 1,
-    /// The locks were orphaned, and the journal has yet to show that there is no new owner.
-    JournalUnreachable = 2,
+    /// The journal has yet to show that there is no new owner.
+    UnconfirmedOwner = 2,
     /// The machine is receiving results that are written together.
     GatheringResults = 4,
     /// The journal has yet to confirm the follow-ups of a commit.
@@ -195,6 +195,15 @@ impl Progress {
     /// Takes the next thing to do.
     pub(crate) fn next_link(&mut self) -> Option<Link> {
         self.chain.pop_front().or_else(|| self.pending_effects.pop_front().map(Link::Effect))
+    }
+
+    /// Makes an effect the next thing to do again.
+    pub(crate) fn put_back(&mut self, effect: Effect) {
+        if self.chain.is_empty() {
+            self.pending_effects.push_front(effect);
+        } else {
+            self.chain.push_front(Link::Effect(effect));
+        }
     }
 
     pub(crate) fn has_calls(&self) -> bool {

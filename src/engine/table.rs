@@ -103,7 +103,7 @@ pub(crate) struct Entry {
     pub(crate) is_begun: bool,
     /// Whether this process started the coordination and has not yet sent commit to any store.
     pub(crate) is_commit_unsent: bool,
-    /// When the journal was last asked whether this waiting request is a repeat.
+    /// When the journal was last asked about this id.
     pub(crate) looked_up_at: Timestamp,
     /// When the state machine was last stepped.
     pub(crate) stepped_at: Timestamp,

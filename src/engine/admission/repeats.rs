@@ -5,7 +5,8 @@
 //!
 //! Invariant: a request begins only if its id was never out of sight for as long as retention takes
 //! to remove a coordination that has just finished. Half of that time is for the wait, and half for
-//! the begin's write.
+//! the begin's write. A call starts under the same condition, because stores no longer recognize a
+//! coordination that another process has taken over, finished and removed.
 
 use std::time::Duration;
 
@@ -49,6 +50,11 @@ impl Entry {
     /// Whether an original may be gone by the time that a begin would be written.
     fn is_out_of_sight(&self, core: &Core) -> bool {
         core.unseen_max().is_some_and(|most| core.clock.now().since(self.seen_at()) > most)
+    }
+
+    /// Whether another process may have finished this coordination, and stores have forgotten it.
+    pub(crate) fn may_be_removed(&self, core: &Core) -> bool {
+        self.is_out_of_sight(core) && self.is_recorded()
     }
 
     /// Whether this is a begin record that could execute a removed original again.

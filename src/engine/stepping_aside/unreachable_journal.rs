@@ -51,7 +51,7 @@ impl Paused {
     /// Pauses a coordination if necessary. Returns whether it starts no more calls that need locks.
     fn pause(&mut self, key: SlotKey, entry: &mut Entry, now: Timestamp) -> bool {
         // A begin record is followed by a check of the locks.
-        if entry.progress.has_hold(Hold::JournalUnreachable) || !entry.is_recorded() {
+        if entry.progress.has_hold(Hold::UnconfirmedOwner) || !entry.is_recorded() {
             return entry.locks.ticket.is_none() && entry.progress.is_waiting();
         }
         if !entry.progress.is_writing()
@@ -65,9 +65,15 @@ impl Paused {
                 return false;
             }
         }
-        entry.progress.hold(Hold::JournalUnreachable, now);
-        self.unconfirmed.insert(key);
+        self.confirm_owner(key, entry, now);
         true
+    }
+
+    /// Pauses a coordination until a later query has found that it has no new owner.
+    pub(crate) fn confirm_owner(&mut self, key: SlotKey, entry: &mut Entry, now: Timestamp) {
+        entry.progress.hold(Hold::UnconfirmedOwner, now);
+        entry.looked_up_at = now;
+        self.unconfirmed.insert(key);
     }
 }
 
@@ -132,7 +138,7 @@ impl EngineState {
             return self.deposed(core, key);
         }
         core.lock_again(key, entry);
-        if let Some(answer) = entry.progress.release(Hold::JournalUnreachable) {
+        if let Some(answer) = entry.progress.release(Hold::UnconfirmedOwner) {
             core.post(Message::JournalAnswered(vec![(key.token(), answer)]));
         } else if !entry.progress.is_waiting() {
             entry.release_postponed(core);

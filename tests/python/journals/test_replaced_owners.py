@@ -6,8 +6,10 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 
+import psycopg
 import pytest
 
 from ledger import Ledger, request
@@ -56,6 +58,28 @@ async def freeze_in_call(journal, kind):
         await until(lambda: caller.done() or is_deposed())
         print("answered" if caller.done() and not is_deposed() else "deposed", flush=True)
         print((await caller).outcome.name, flush=True)
+
+
+HOLD_BEGINS = """
+CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END';
+CREATE TRIGGER hold BEFORE INSERT ON coordination_transactions FOR EACH ROW EXECUTE FUNCTION hold();
+SELECT pg_advisory_lock(7)
+"""
+LOCKS = "FROM pg_locks WHERE locktype = 'advisory' AND objid = 7"
+
+
+async def freeze_in_begin(journal, kind):
+    store = Steps("left")
+    config = {"retention": {"finished_days": 1e-5, "retention_interval_seconds": 2}}
+    async with CoordinationService({"left": store}, journal=journal, config=config) as service:
+        with psycopg.connect(journal, autocommit=True) as operator:
+            operator.execute(HOLD_BEGINS)
+            caller = asyncio.create_task(service.coordinate_transaction(change(kind, "old")))
+            await until(lambda: operator.execute(f"SELECT {LOCKS} AND NOT granted").rowcount)
+            os.kill(os.getpid(), signal.SIGSTOP)
+        await caller
+    print(store.calls, flush=True)
 
 
 async def freeze_in_erasure(journal):
@@ -109,10 +133,28 @@ async def test_a_replaced_owner_does_not_finish_a_new_request_with_its_id(postgr
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_replaced_owner_calls_no_store_once_its_request_is_removed(postgres, kind):
+    journal = journal_dsn(postgres)
+    with frozen("freeze_in_begin", journal, kind) as process:
+        stopped_at = time.monotonic()
+        with psycopg.connect(journal) as operator:
+            operator.execute(f"SELECT pg_terminate_backend(pid) {LOCKS} AND granted")
+        async with CoordinationService({"left": Steps("left")}, journal=journal) as service:
+            await until(lambda: service.get_coordination_status("reused"))
+            await service.wait_for("reused")
+            await until(lambda: Internals(service).remove_finished(0))
+            await until(lambda: time.monotonic() > stopped_at + 5.5, "the end of the retention")
+            assert await resume(process) == "[]"
+
+
+@pytest.mark.long
 async def test_an_erasure_does_not_take_a_new_request_for_one_that_it_has_kept(postgres):
     journal = journal_dsn(postgres)
     with frozen("freeze_in_erasure", journal, UNANIMITY_STOP_AT="removal:removed") as process:
         async with CoordinationService({"left": Ledger("left")}, journal=journal) as service:
+            # The id is free once its tombstone is gone too.
+            await until(lambda: Internals(service).remove_finished(0))
             assert (await service.coordinate_transaction(change(KINDS[0], "new"))).success
             assert await resume(process) == "1 [] []"
 
