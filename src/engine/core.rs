@@ -41,6 +41,7 @@ use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::drive::EngineState;
 use super::error::{EngineError, EngineReply};
+use super::locks::pins::Pins;
 use super::locks::services::Services;
 use super::monitoring::dependencies::Dependencies;
 use super::monitoring::journal_health::JournalHealth;
@@ -182,6 +183,7 @@ pub(crate) struct Core {
     /// When the journal first used each store that has an identity.
     pub(crate) first_uses: std::sync::OnceLock<std::collections::BTreeMap<StoreName, FirstUse>>,
     pub(crate) services: Services,
+    pub(crate) pins: Pins,
     pub(crate) rewind: Rewind,
     pub(crate) board: Board,
     /// The subscriptions for choreographed sagas.
@@ -223,6 +225,7 @@ impl Core {
             late_stores,
             first_uses: std::sync::OnceLock::new(),
             services: Services::default(),
+            pins: Pins::default(),
             rewind: Rewind::default(),
             board: Board::default(),
             subscriptions: Subscriptions::default(),

@@ -171,7 +171,7 @@ impl EngineState {
     fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
         let mut entry = self.table.remove(key)?;
         entry.abandon_ticket(core);
-        entry.end_step_locks(core);
+        entry.end_step_locks(core, false);
         self.outages.forget(key);
         self.step_outages.forget(key);
         core.release_run(key, &entry);

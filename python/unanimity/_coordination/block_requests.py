@@ -123,12 +123,20 @@ class _Holder(Origin):
             with showing_wait(self._service, self.request.coordination_id, is_submitted=True):
                 return await (asyncio.shield(future) if ending or joining else future)
         finally:
+            if self._borrowed and (borrowing := joining or ending) is not None:
+                borrowing.add_done_callback(self._unpin)
             if ending is not None:
                 _uncover_later(self._service, self.request, future, self._locks, ending)
             if joining is not None:
                 _uncover_when_accepted(self._service, self.request.coordination_id, future, joining)
             if self._borrowed and not (future.done() and _is_over(future)):
                 self._note_unfinished(joining or ending)
+
+    def _unpin(self, _: object) -> None:
+        # An invalid request has no pins, and a closed service has given up its own.
+        with suppress(UnanimityError):
+            if (coordinator := self._service._coordinator) is not None:
+                coordinator.unpin(self.request.coordination_id)
 
     def _note_unfinished(self, ending: Future[None] | None) -> None:
         """Make the next borrowers wait, as they would outside a block."""

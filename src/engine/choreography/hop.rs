@@ -23,6 +23,7 @@ use crate::model::trace::{event_trace, trace_entries};
 use crate::model::value::{Entry, Value};
 use crate::protocol::choreography::Route;
 use crate::protocol::fields::check_for_store;
+use crate::protocol::lock_block::origin_of_hop;
 
 use super::slip::{Failure, NO_REASON, Next, RoutingSlip};
 use crate::engine::Found;
@@ -372,7 +373,8 @@ pub(super) fn hop_request(
     let trace = trace_entries(&saga.metadata).cloned();
     let references =
         saga.metadata.get(REFERENCES_KEY).map(|it| (REFERENCES_KEY.into(), it.clone()));
-    let metadata = trace.chain(references).chain([(HOP_KEY.into(), Value::Map(notes))]).collect();
+    let inherited = trace.chain(references).chain(origin_of_hop(saga));
+    let metadata = inherited.chain([(HOP_KEY.into(), Value::Map(notes))]).collect();
     Ok(CoordinationRequest {
         id: id?,
         kind: match slip.work {

@@ -31,6 +31,7 @@ use crate::protocol::lock_block::{
 use crate::protocol::stepping_aside::Dependency;
 
 use super::locking::release_grants;
+use super::pins::{Lent, acquire_pins, release_lent};
 use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
@@ -91,6 +92,7 @@ impl DelayedBegins {
 struct Confirmation {
     ticket: Ticket,
     guards: Vec<Grant>,
+    pins: Lent,
     problem: Option<String>,
 }
 
@@ -175,6 +177,7 @@ impl EngineState {
             };
             guards.iter().map(request).collect()
         });
+        let requests = (requests, core.pin_requests(entry.machine.request()));
         let locks = entry.origin.locks.clone();
         let Some(engine) = core.this.upgrade() else { return };
         core.ports.runtime.spawn_boxed(async move {
@@ -192,15 +195,19 @@ impl EngineState {
     }
 
     fn confirmed(&mut self, core: &Core, key: SlotKey, id: &CoordinationId, found: Confirmation) {
-        let Confirmation { ticket, guards, problem } = found;
+        let Confirmation { ticket, guards, pins, problem } = found;
         if let Some(entry) = self.table.get_mut(key).filter(|_| problem.is_none()) {
             entry.locks.grants.extend(guards);
             entry.locks.has_guards = true;
+            core.pins.add(id, pins);
             entry.locks.ticket = Some(Box::new(ticket));
             return self.send_confirmed(core);
         }
         ticket.release(core);
         core.give_back(id, guards);
+        if let Some(manager) = &core.ports.locks {
+            release_lent(manager.as_ref(), &pins);
+        }
         self.block_lost(core, key, &problem.unwrap_or_default());
     }
 
@@ -248,7 +255,8 @@ impl EngineState {
 
     /// Releases the guards of a finished coordination whose machine has no locks to release.
     pub(crate) fn release_guards(&mut self, core: &Core, key: SlotKey) {
-        if self.table.get(key).is_some_and(|entry| entry.locks.has_guards) {
+        if let Some(entry) = self.table.get(key).filter(|entry| entry.locks.has_guards) {
+            core.unpin(entry.id());
             self.release(core, key);
             self.release_left_behind(core, key);
         }
@@ -258,7 +266,7 @@ impl EngineState {
 async fn confirm(
     manager: &dyn LockManager,
     ticket: CoordinationId,
-    [of_ticket, of_request]: [Vec<LockRequest>; 2],
+    ([of_ticket, of_request], pins): ([Vec<LockRequest>; 2], Vec<LockRequest>),
     locks: &[LockId],
 ) -> Confirmation {
     let acquire = |requests| {
@@ -267,6 +275,8 @@ async fn confirm(
             manager.acquire_on_terms(requests, terms, reply);
         })
     };
+    // The confirmation follows, and so shows that nobody else had the lock in between.
+    let (pins, unpinned) = acquire_pins(manager, pins).await;
     let (grants, guards) = join(acquire(of_ticket), acquire(of_request)).await;
     let problem = match (&grants, &guards) {
         (Ok(one), Ok(other)) if one.is_confirmed && other.is_confirmed => None,
@@ -275,10 +285,11 @@ async fn confirm(
         }
         (Err(error), _) | (_, Err(error)) => Some(unconfirmed(error)),
     };
+    let problem = problem.or(unpinned.map(|error| unconfirmed(&error)));
     failpoint::hit("after_confirm", "locks");
     let locks_of = |acquired: Result<Acquired, _>| acquired.map(|it| it.grants).unwrap_or_default();
     let ticket = Ticket { id: ticket, grants: locks_of(grants) };
-    Confirmation { ticket, guards: locks_of(guards), problem }
+    Confirmation { ticket, guards: locks_of(guards), pins, problem }
 }
 
 async fn check_held(manager: &dyn LockManager, lock: &LockId) -> Result<(), String> {

@@ -280,7 +280,7 @@ impl EngineState {
         let may_borrow = !is_resumed && !has_caller_locks && borrows(asked);
         let is_needed = |lock: &&PlannedLock| {
             let is_lent = entry.origin.lenders.contains_key(&lock.resource);
-            is_resumed || !is_lent && !asked.is_held_by_caller(lock.resource.as_str())
+            !is_lent && (is_resumed || !asked.is_held_by_caller(lock.resource.as_str()))
         };
         let requests = locks.iter().filter(is_needed).map(request).collect();
         let (stopwatch, count) = (core.stopwatch(entry.machine.request()), locks.len());
@@ -579,7 +579,8 @@ impl EngineState {
         for wait in self.table.entries().filter_map(|entry| entry.locks.wait) {
             manager.cancel(wait);
         }
-        self.table.entries().for_each(|entry| entry.end_step_locks(core));
+        self.table.entries().for_each(|entry| entry.end_step_locks(core, true));
+        self.unpin_at_shutdown(core, manager.as_ref());
         if !manager.is_shared() {
             return;
         }

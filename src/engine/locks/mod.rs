@@ -7,6 +7,7 @@ pub(super) mod failing_changes;
 pub mod held_locks;
 pub(super) mod locking;
 pub(super) mod orphaned_locks;
+pub(crate) mod pins;
 pub(super) mod services;
 pub(super) mod step_locks;
 pub(super) mod token_floors;

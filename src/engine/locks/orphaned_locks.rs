@@ -14,7 +14,7 @@
 //! A kept lock (`protocol::kept_locks`) does not name its borrower. Once its process is gone, the
 //! manager replaces it with orphaned locks of all open coordinations that may have borrowed it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,14 +24,14 @@ use crate::journal::{JournalError, StoredCoordination};
 use crate::locks::{Grant, LockReply, LockRequest, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
-use crate::model::request::CoordinationType::{EventualConsistency, TwoPhaseCommit};
+use crate::model::request::CoordinationType::TwoPhaseCommit;
 use crate::protocol::Input;
-use crate::protocol::key_order::{Trouble, troubles};
-use crate::protocol::lock_block::{guards_in, is_ticket};
+use crate::protocol::lock_block::{guards_in, is_ticket, pins_in};
 use crate::protocol::lock_plan::PlannedLock;
 
 use super::locking::release_grants;
-use super::step_locks::{Lock, locks_of_open};
+use super::pins::pins_of_open;
+use super::step_locks::{locks_of_open, parked_keys};
 use crate::engine::Found;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
@@ -141,7 +141,8 @@ impl Core {
         let requester = RequesterId::from(id);
         let reply = self.reply(move |core, found: Result<Option<Found>, EngineError>| {
             let is_over = match found {
-                Ok(found) => found.is_none_or(|found| found.stored.completed_at.is_some()),
+                Ok(Some(found)) => found.stored.completed_at.is_some(),
+                Ok(None) => return core.release_unless_pinned(requester),
                 // The manager will notify the engine again.
                 Err(_) => false,
             };
@@ -186,24 +187,27 @@ impl Core {
         let mut open: Vec<Arc<CoordinationRequest>> =
             answer_of(|it| journal.open_requests(it)).await?;
         open.retain(|request| is_wanted(request));
-        let locking = open.iter().filter(|request| !self.planned_locks(request).is_empty());
+        let locking =
+            open.iter().filter(|it| !self.planned_locks(it).is_empty() || !pins_in(it).is_empty());
         let ids = locking.map(|request| request.id.clone()).collect();
         let mut found: Vec<StoredCoordination> = answer_of(|it| journal.find_all(ids, it)).await?;
         found.retain(|stored| stored.completed_at.is_none());
-        let deliveries = found.iter().filter(|it| it.request.kind == EventualConsistency);
-        let troubles = deliveries.flat_map(|it| troubles(&it.request, &it.steps));
-        let parked: BTreeSet<_> =
-            troubles.filter(|(_, it)| *it == Trouble::Parked).map(|(key, _)| key).collect();
-        let mut locks: HashMap<&CoordinationId, BTreeSet<Lock>> =
-            found.iter().map(|it| (&it.request.id, locks_of_open(it, &parked))).collect();
+        let parked = parked_keys(&found);
+        let found: HashMap<_, _> = found.iter().map(|it| (&it.request.id, it)).collect();
         let mut held = Vec::new();
         for request in &open {
-            let own = locks.remove(&request.id).into_iter().flatten();
+            let stored = found.get(&request.id);
+            let pins = stored.map(|it| pins_of_open(it, &parked)).unwrap_or_default();
+            let own = stored.into_iter().filter(|_| !self.planned_locks(request).is_empty());
+            let own = own.flat_map(|it| locks_of_open(it, &parked));
+            let own = own.filter(|(resource, _)| pins.iter().all(|it| it.0 != *resource));
             let own = own.map(|(resource, mode)| PlannedLock { resource, mode, participant: 0 });
             held.extend(own.chain(guards_in(request)).map(|lock| OpenLock {
                 request: self.lock_request(&request.id, &lock),
                 is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
             }));
+            let pins = pins.into_iter().map(|it| self.pin_request(&request.id, it));
+            held.extend(pins.map(|request| OpenLock { request, is_borrowed: true }));
         }
         Ok(held)
     }

@@ -31,14 +31,15 @@ use crate::model::request::{CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::{StepAnswer, StepResults, StepState, StepSummary, Work};
 use crate::model::value::Value;
 use crate::participants::{has_reference, resolved};
-use crate::protocol::key_order::{OrderingKey, troubles};
-use crate::protocol::lock_block::is_guard;
+use crate::protocol::key_order::{OrderingKey, Trouble, troubles};
+use crate::protocol::lock_block::{is_guard, pins_in};
 use crate::protocol::lock_plan::{
     PlannedLock, is_change, key_fields, late_lock, plan, recorded_locks,
 };
 use crate::protocol::{Effect, Input};
 
 use super::locking::release_grants;
+use super::pins::{Lent, release_lent};
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::table::{Entry, SlotKey};
@@ -58,7 +59,7 @@ pub(crate) struct StepLocks {
     revealed: BTreeMap<usize, BTreeSet<Lock>>,
     held: BTreeSet<Lock>,
     /// The grants under the names of its caller.
-    lent: Vec<(RequesterId, Grant)>,
+    lent: Lent,
     /// The locks to acquire although no call may be waiting for them.
     ahead: BTreeSet<Lock>,
     /// The calls that are held back, with the locks that each needs.
@@ -164,6 +165,13 @@ fn locks_of_delivery<'a>(
     locks
 }
 
+/// The keys on which one of these open coordinations has a parked change.
+pub(super) fn parked_keys(open: &[StoredCoordination]) -> BTreeSet<OrderingKey> {
+    let changes = open.iter().filter(|it| it.request.kind == CoordinationType::EventualConsistency);
+    let troubles = changes.flat_map(|it| troubles(&it.request, &it.steps));
+    troubles.filter(|(_, it)| *it == Trouble::Parked).map(|(key, _)| key).collect()
+}
+
 /// The locks that an open coordination holds according to the journal, if these keys are parked.
 pub(crate) fn locks_of_open(
     stored: &StoredCoordination,
@@ -242,15 +250,20 @@ impl Entry {
         !self.locks.is_resumed && self.machine.request().is_held_by_caller(resource.as_str())
     }
 
-    /// Cancels its request, and releases the locks that it has under other names.
-    pub(crate) fn end_step_locks(&self, core: &Core) {
+    /// Cancels its request, and gives up the locks that it has under other names.
+    pub(crate) fn end_step_locks(&self, core: &Core, is_shutdown: bool) {
         let (Some(steps), Some(manager)) = (&self.locks.steps, &core.ports.locks) else { return };
         if let Phase::Acquiring { wait, .. } = steps.phase {
             manager.cancel(wait);
         }
-        for (name, grant) in &steps.lent {
-            release_grants(manager.as_ref(), name, std::slice::from_ref(grant));
-        }
+        let is_left = |it: &(RequesterId, Grant)| is_shutdown && self.has_pin_of(&it.0);
+        let (left, others): (Lent, Lent) = steps.lent.iter().cloned().partition(is_left);
+        core.leave_pins(manager.as_ref(), &left);
+        release_lent(manager.as_ref(), &others);
+    }
+
+    fn has_pin_of(&self, name: &RequesterId) -> bool {
+        pins_in(self.machine.request()).iter().any(|(_, it)| it == name)
     }
 
     /// Releases the locks of a delivery that another process drives. This one would not learn when
@@ -281,7 +294,8 @@ impl Entry {
         // The caller may have released its own lock by the time that this one is needed again.
         let is_kept =
             |it: &ResourceId| LockMode::ALL.iter().any(|mode| kept.contains(&(it.clone(), *mode)));
-        self.origin.lenders.retain(|resource, _| is_kept(resource));
+        // An adopter's are pins, which may stay for as long as the lock is needed.
+        self.origin.lenders.retain(|resource, _| self.locks.is_resumed || is_kept(resource));
     }
 }
 
@@ -292,6 +306,9 @@ impl EngineState {
         let find = |id: &CoordinationId| self.table.get(self.table.recorded(id)?);
         if let Some(saga) = entry.machine.request().root.as_ref().and_then(find) {
             entry.origin.lenders.clone_from(&saga.origin.lenders);
+        }
+        if entry.machine.request().root.is_some() {
+            entry.origin.lenders.extend(pins_in(entry.machine.request()));
         }
         let Some(id) = &entry.origin.parent else { return };
         let is_hop = |it: &&Entry| it.machine.request().root.as_ref() == Some(id);
@@ -504,6 +521,7 @@ impl EngineState {
         let limit =
             options.lock_timeout.unwrap_or(options.prepare_timeout).min(options.lock_wait_max);
         let timeout = is_bounded.then(|| limits.fold(limit, Duration::min));
+        let is_pinned = pins_in(&request).iter().any(|(_, it)| Some(it) == lender.as_ref());
         let lock_request = |(resource, mode): &Lock| {
             let lock = PlannedLock { resource: resource.clone(), mode: *mode, participant: 0 };
             let own = LockRequest {
@@ -513,9 +531,10 @@ impl EngineState {
                 ..core.lock_request(&request.id, &lock)
             };
             match lender.clone().filter(|it| *it != own.requester) {
-                // An orphan under this name would belong to no coordination.
                 Some(requester) => {
-                    LockRequest { requester, journal: None, is_protected: false, ..own }
+                    // Except for a pin, an orphan under this name would belong to no coordination.
+                    let journal = own.journal.clone().filter(|_| is_pinned);
+                    LockRequest { requester, journal, is_protected: false, ..own }
                 }
                 None => own,
             }

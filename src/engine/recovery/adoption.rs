@@ -19,6 +19,7 @@ use crate::journal::OpenCoordination;
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::protocol::Input;
+use crate::protocol::lock_block::pins_in;
 use crate::protocol::workflow::RunInput;
 
 use super::reports::Collector;
@@ -101,6 +102,7 @@ impl EngineState {
         };
         let mut entry = Entry::new(machine, None);
         entry.progress.set_standing(Standing::Recorded);
+        entry.looked_up_at = core.clock.now();
         if entry.machine.run().is_some() {
             // Runs change their process as a matter of course.
             tracing::debug!(coordination = %open.id, epoch = open.epoch, "resumed");
@@ -110,6 +112,12 @@ impl EngineState {
         }
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty() && !entry.is_delivery();
+        // A two-phase commit only relies on its pins, whereas a step joins them.
+        if request.kind.has_steps()
+            || core.ports.locks.as_ref().is_some_and(|it| it.keeps_orphaned())
+        {
+            entry.origin.lenders.extend(pins_in(request));
+        }
         entry.plan_step_locks();
         entry.store_identities.clone_from(stores);
         entry.is_foreign = core.is_of_other_stores(&entry);

@@ -14,8 +14,12 @@
 //! One that has no record may be frozen before step 3. Its ticket is then *revoked* with a
 //! tombstone, after which the journal rejects that begin. The request's id stays free.
 //!
+//! A transaction's own locks do not look at guards. A request that uses its block's lock as its own
+//! therefore also *pins* it in step 1, so that the lock itself outlives the session.
+//!
 //! Invariants: the guard of an unrecorded request is ignored or released by others only after its
-//! ticket has been revoked. The journal never gets a lock's name, which may identify a person.
+//! ticket has been revoked. The journal gets the name of a lock, which may identify a person, only
+//! if the request uses that lock as its own.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,7 +31,7 @@ use crate::model::lock::{LockId, LockMode, RequesterId, ResourceId};
 use crate::model::notes::{HELD_LOCKS_KEY, WORKFLOWS_STORE};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
+use crate::model::value::{Entry, Value};
 
 use super::lock_plan::PlannedLock;
 
@@ -37,6 +41,9 @@ pub const ORIGIN_KEY: &str = "unanimity.origin";
 pub const GUARD_PREFIX: &str = "unanimity.block.";
 /// Begins a ticket, which is also the id of the tombstone that revokes it.
 pub const TICKET_PREFIX: &str = ".unanimity/erased/ticket-";
+
+/// The field of an origin, and of a record, that lists the pinned locks with their requesters.
+const PINS: &str = "pins";
 
 /// Whether the next holder waits for such a request. It does not wait for the deliveries that the
 /// caller has chosen not to await, or cannot await because it is a projection itself.
@@ -141,18 +148,18 @@ impl Origin {
         let note = index.map_or(Value::Null, |index| notes.remove(index).1);
         // Metadata that was copied from an earlier request names the locks of that one's block.
         notes.retain(|(key, _)| key != HELD_LOCKS_KEY);
-        if let Some(borrowed @ Value::List(names)) = note.get("borrowed")
-            && !names.is_empty()
+        let mut held = note.get("borrowed").and_then(Value::as_list).unwrap_or_default().to_vec();
+        if let Some(pins @ Value::List(pairs)) = note.get(PINS)
+            && !pairs.is_empty()
         {
-            notes.push((HELD_LOCKS_KEY.into(), borrowed.clone()));
+            held.push(Value::Map(vec![(PINS.into(), pins.clone())]));
+        }
+        if !held.is_empty() {
+            notes.push((HELD_LOCKS_KEY.into(), Value::List(held)));
         }
         let ids = |field| {
             let ids = note.get(field).and_then(Value::as_list).unwrap_or_default();
             ids.iter().filter_map(Value::as_text).map(LockId::from_text).collect()
-        };
-        let lender = |pair: &Value| {
-            let [resource, name] = pair.as_list()? else { return None };
-            ResourceId::new(resource.as_text()?).ok().zip(RequesterId::new(name.as_text()?).ok())
         };
         let lenders = note.get("lenders").and_then(Value::as_list).unwrap_or_default();
         let parent = note.get("parent").and_then(Value::as_text);
@@ -216,7 +223,24 @@ fn guard_lock(resource: ResourceId, is_shared: bool) -> PlannedLock {
 }
 
 fn recorded<'a>(request: &'a CoordinationRequest, field: &str) -> Option<&'a Value> {
-    request.metadata.get(HELD_LOCKS_KEY)?.as_list()?.last()?.get(field)
+    request.metadata.get(HELD_LOCKS_KEY)?.as_list()?.iter().rev().find_map(|it| it.get(field))
+}
+
+fn lender(pair: &Value) -> Option<(ResourceId, RequesterId)> {
+    let [resource, name] = pair.as_list()? else { return None };
+    ResourceId::new(resource.as_text()?).ok().zip(RequesterId::new(name.as_text()?).ok())
+}
+
+/// The locks of blocks that a request uses as its own, each with the requester of its block.
+pub fn pins_in(request: &CoordinationRequest) -> Vec<(ResourceId, RequesterId)> {
+    let pins = recorded(request, PINS).and_then(Value::as_list).unwrap_or_default();
+    pins.iter().filter_map(lender).collect()
+}
+
+/// The entry of the metadata through which a hop inherits the pins of its saga.
+pub fn origin_of_hop(saga: &CoordinationRequest) -> Option<Entry> {
+    let pins = recorded(saga, PINS)?;
+    Some((ORIGIN_KEY.into(), Value::Map(vec![(PINS.into(), pins.clone())])))
 }
 
 /// The ticket in a begin record.
@@ -245,6 +269,24 @@ pub fn tombstones_against(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pins_are_stored_with_their_requesters_and_reach_a_hop() {
+        let mut saga = revocation(CoordinationId::new("order").unwrap());
+        let mut hop = saga.clone();
+        let origin = r#"{"unanimity.origin":{"borrowed":["s/k"],"pins":[["s/k","ann"]]}}"#;
+        saga.metadata = serde_json::from_str(origin).unwrap();
+        Origin::take(&mut saga);
+        let stored = r#"{"unanimity.held_locks":["s/k",{"pins":[["s/k","ann"]]}]}"#;
+        assert_eq!(serde_json::to_string(&saga.metadata).unwrap(), stored);
+        let ticket = CoordinationId::new(".unanimity/erased/ticket-1").unwrap();
+        Origin::default().record_in(&mut saga, &ticket);
+        hop.metadata = Value::Map(origin_of_hop(&saga).into_iter().collect());
+        Origin::take(&mut hop);
+        let pins = [(ResourceId::new("s/k").unwrap(), RequesterId::new("ann").unwrap())];
+        assert_eq!([pins_in(&saga), pins_in(&hop)], [pins.clone(), pins]);
+        assert_eq!(ticket_in(&saga), Some(ticket));
+    }
 
     #[test]
     fn the_stored_form_has_no_lock_name_and_is_the_same_work() {

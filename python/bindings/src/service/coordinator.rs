@@ -322,6 +322,11 @@ impl Coordinator {
         self.engine.ask(py, future, locks::services, |engine, reply| engine.services(reply))
     }
 
+    fn unpin(&self, py: Python<'_>, id: &str) -> PyResult<()> {
+        self.engine.get(py)?.unpin(&checked_id(py, id)?);
+        Ok(())
+    }
+
     fn lock_owner(&self, py: Python<'_>) -> PyResult<String> {
         Ok(self.engine.get(py)?.lock_owner())
     }

@@ -305,6 +305,9 @@ def annotated(
             **given.get(ORIGIN_KEY, {}),
             "borrowed": [] if is_change(request) else [it.resource_id for it in borrowed],
             "lenders": [[resource, str(name)] for resource, name in lenders.items()],
+            "pins": [
+                [it.resource_id, str(it.held.requester_id)] for it in borrowed if it in guarded
+            ],
             "parent": parent,
             "is_holder": is_holder,
             "locks": [it.held.lock_id for it in guarded],

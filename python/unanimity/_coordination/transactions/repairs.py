@@ -114,7 +114,8 @@ async def _has_finished_under(service: ServiceCore, id: str, name: str) -> bool:
         record = await with_timeout(service._describe(id), _READ_SECONDS)
         if record is not None and record.completed_at is not None:
             notes = (it for it in record.metadata.get(HELD_LOCKS_KEY, ()) if isinstance(it, dict))
-            return any(guard == guard_of(name) for it in notes for guard, _ in it["guards"])
+            guards = (guard for it in notes for guard, _ in it.get("guards", ()))
+            return guard_of(name) in guards
     return False
 
 
