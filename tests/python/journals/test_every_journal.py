@@ -209,8 +209,8 @@ def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresC
     for kind, found in answers.items():
         # The services of a cluster have all stores. The command line cannot name the bank.
         kept = 0 if kind == "cluster" else 1
-        # Two of them are the tombstones of the erased transactions.
-        counted = {"dry_run": True, "old": 7 - kept, "removed": 0, "kept": kept}
+        # Three of them are tombstones: of the erased transactions, and of the erasure's own.
+        counted = {"dry_run": True, "old": 8 - kept, "removed": 0, "kept": kept}
         assert found.pop("gc") == (0, {**counted, "bytes_given_back": 0})
         assert found.pop("left") == kept, kind
     for question, expected in answers["file"].items():
@@ -222,11 +222,11 @@ def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresC
 
 @pytest.mark.parametrize("has_stores", [False, True], ids=["no stores", "stores"])
 @pytest.mark.parametrize("reads_before", [1, 2])
-@pytest.mark.parametrize("kind", [*KINDS, *sized(gate=[], long=["old cluster"])])
+@pytest.mark.parametrize("kind", KINDS)
 async def test_gc_reports_what_it_removes_while_more_work_finishes(
     kind, reads_before, has_stores, tmp_path, postgres, monkeypatch, capsys
 ):
-    world = World(kind.removeprefix("old "), tmp_path / "world", postgres)
+    world = World(kind, tmp_path / "world", postgres)
     loop = asyncio.get_running_loop()
 
     async def check(service):
@@ -251,11 +251,6 @@ async def test_gc_reports_what_it_removes_while_more_work_finishes(
                 if next(reads) == reads_before:
                     asyncio.run_coroutine_threadsafe(commit("late"), loop).result()
                 return count
-
-            def work(self, *arguments, **options):
-                count = self._reader.work(*arguments, **options)
-                # Up to version 0.4.0, a service returns no count.
-                return None if kind == "old cluster" else count
 
         @contextmanager
         def opened(path):

@@ -211,7 +211,8 @@ AFTER_COMMIT = [
         for kind, count in (("begin", 4), ("begin", 5), ("decision", 2), ("end", 2), ("end", 4))
     ),
     *(
-        Case(point, "after_commit, again in recovery", count=1, first="after_record:decision#2")
+        # A last resource's decision record may share a write with the follow-ups.
+        Case(point, "after_commit, again in recovery", count=1, first="before_record:begin#4")
         for point in ("before_record:begin", "after_record:begin", "before_record:end")
     ),
 ]
