@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from .inspection import ServiceInspection
     from .service import ServiceCore
 
+_STORES_KEY = "unanimity.stores"
+
 _POLL_SECONDS = (0.02, 1.0)
 _OF_FAILED_STEPS = frozenset(
     ("transaction.aborted.step", "transaction.aborting", "saga.parked", "eventual.parked")
@@ -77,7 +79,8 @@ async def check_repeat(
     if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
         return None
     journal = shown_journal(location) if service._is_journal_given else Path(location).absolute()
-    for name in coordinator.stores_newer_than(row["created_at"]) if checks else ():
+    identities = row["metadata"].get(_STORES_KEY, {})
+    for name in coordinator.other_stores(row["created_at"], identities) if checks else ():
         if _has_changed(row, name) and not await _may_lose_data(service.stores[name]):
             message = (
                 f"'{coordination_id}' has committed, according to the journal {journal}, but the "

@@ -1,9 +1,11 @@
 //! Keeps sagas and repeated requests from being taken for the work of another store.
 //!
-//! A saga records the [`store_identity`] of each store that has a place, such as a collection. A
-//! finished request has only its time, which is compared with when each store was created, and with
-//! the journal's note of its first use. Invariant: a store without an identity is never rejected.
+//! A saga records the [`store_identity`] of each store that has a place, such as a collection, and
+//! every request records that of a store whose name has stood for another. Otherwise a finished
+//! request has only its time, which is compared with when each store was created, and with the
+//! journal's note of its first use. Invariant: a store without an identity is never rejected.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::base::reply::Reply;
@@ -30,14 +32,22 @@ impl Core {
         store_identity::identity(self.creation_of(store), self.ports.store(store)?.place())
     }
 
-    /// Records the identities that the begin record of a saga lacks. The compensation of a hop is
-    /// another coordination, so it needs even those that are in the hop's begin record.
+    fn first_use(&self, store: &StoreName) -> Option<&FirstUse> {
+        self.first_uses.get()?.get(store)
+    }
+
+    /// Records the identities that a begin record lacks, or that must outlast it. The compensation
+    /// of a hop is another coordination, so it needs even those that are in the hop's begin record.
     pub(crate) fn note_stores(&self, request: &mut Arc<CoordinationRequest>) {
-        if request.kind != CoordinationType::SagaOrchestration || request.is_workflow_run() {
+        let is_saga = request.kind == CoordinationType::SagaOrchestration;
+        if request.is_workflow_run() || !is_saga && request.root.is_some() {
             return;
         }
+        let has_place =
+            |store: &StoreName| self.ports.store(store).is_some_and(|it| it.place().is_some());
         let is_needed = |store: &&StoreName| {
-            request.root.is_some() || self.ports.store(store).is_some_and(|it| it.place().is_some())
+            is_saga && (request.root.is_some() || has_place(store))
+                || self.first_use(store).is_some_and(FirstUse::has_others)
         };
         let entry = |store: &StoreName| {
             Some((store.as_str().into(), Value::from(self.full_identity(store)?.as_str())))
@@ -72,6 +82,9 @@ impl Core {
         store: &StoreName,
         work: Work,
     ) -> Option<StepAnswer> {
+        if request.kind != CoordinationType::SagaOrchestration && request.root.is_none() {
+            return None;
+        }
         let recorded = request.metadata.get(STORES_KEY)?.get(store.as_str())?.as_text()?;
         self.full_identity(store).filter(|own| differ(own, recorded))?;
         let message = format!(
@@ -115,13 +128,19 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The stores that a coordination cannot have used if it began at this time.
-    pub fn stores_newer_than(&self, began_at: Timestamp) -> Vec<StoreName> {
-        let first_uses = self.core.first_uses.get();
-        let is_newer = |name: &&StoreName| {
-            self.core.creation_of(name).is_some_and(|at| at > began_at)
-                || first_uses.and_then(|it| it.get(*name)).is_some_and(|it| it.is_after(began_at))
+    /// The stores that a coordination cannot have used, by its time and its recorded identities.
+    pub fn other_stores(
+        &self,
+        began_at: Timestamp,
+        recorded: &HashMap<String, String>,
+    ) -> Vec<StoreName> {
+        let core = &self.core;
+        let is_other = |name: &&StoreName| {
+            let identities = recorded.get(name.as_str()).zip(core.full_identity(name));
+            core.creation_of(name).is_some_and(|at| at > began_at)
+                || core.first_use(name).is_some_and(|it| it.is_after(began_at))
+                || identities.is_some_and(|(recorded, own)| differ(recorded, &own))
         };
-        self.core.ports.stores.iter().map(|(name, ..)| name).filter(is_newer).cloned().collect()
+        core.ports.stores.iter().map(|(name, ..)| name).filter(is_other).cloned().collect()
     }
 }

@@ -76,6 +76,21 @@ async def test_a_repeat_fails_for_another_store_that_is_older(tmp_path, folders,
     assert codes == [None, "request.store_recreated"]
 
 
+@pytest.mark.parametrize("kind", [TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTUAL])
+@pytest.mark.parametrize("name", STORES)
+async def test_a_repeat_fails_if_it_ran_while_the_name_stood_for_another_store(
+    tmp_path, folders, name, kind
+):
+    (make, operation), (own, other) = STORES[name], folders
+    async with service_with(tmp_path, make(own)) as service:
+        assert await service.coordinate_transaction(
+            CoordinationRequest("earlier", TWO_PHASE, ["data"], [operation])
+        )
+    assert await submit(tmp_path, make(other), operation, kind)
+    assert (await submit(tmp_path, make(own), operation, kind)).code == "request.store_recreated"
+    assert await submit(tmp_path, make(other), operation, kind)
+
+
 async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):
     async def work(tx):
         tx.on("data").put("k", "tea")

@@ -590,9 +590,14 @@ impl Coordinator {
     }
 
     /// The stores that a coordination cannot have used if it began at this time, in microseconds.
-    fn stores_newer_than(&self, py: Python<'_>, began_at: i64) -> PyResult<Vec<String>> {
+    fn other_stores(
+        &self,
+        py: Python<'_>,
+        began_at: i64,
+        recorded: std::collections::HashMap<String, String>,
+    ) -> PyResult<Vec<String>> {
         let began_at = unanimity::model::time::Timestamp(began_at);
-        let all = self.engine.get(py)?.stores_newer_than(began_at).into_iter();
+        let all = self.engine.get(py)?.other_stores(began_at, &recorded).into_iter();
         Ok(all.map(|store| store.to_string()).collect())
     }
 

@@ -61,6 +61,11 @@ impl FirstUse {
         found
     }
 
+    /// Whether the journal has used another store under the same name.
+    pub fn has_others(&self) -> bool {
+        self.others.is_some()
+    }
+
     /// Whether a coordination that began at this time has used another store.
     pub fn is_after(&self, began_at: Timestamp) -> bool {
         self.own.zip(self.others).is_some_and(|(own, others)| others <= began_at && began_at < own)
