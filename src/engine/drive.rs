@@ -342,10 +342,13 @@ impl EngineState {
     pub(crate) fn execute_effect(&mut self, core: &Core, key: SlotKey, effect: Effect) {
         let Some(effect) = self.pass_if_locked(core, key, effect) else { return };
         let is_call = matches!(effect, Effect::Call { .. } | Effect::Execute { .. });
-        if is_call && let Some(entry) = self.table.get_mut(key).filter(|it| it.may_be_removed(core))
-        {
-            entry.progress.put_back(effect);
-            return self.aside.paused.confirm_owner(key, entry, core.clock.now());
+        if is_call && let Some(entry) = self.table.get_mut(key) {
+            if entry.may_be_removed(core) {
+                self.aside.paused.confirm_owner(key, entry, core.clock.now());
+            }
+            if entry.progress.has_hold(Hold::UnconfirmedOwner) {
+                return entry.progress.put_back(effect);
+            }
         }
         if is_call && !self.call_starts(core, key, &effect) {
             return;

@@ -56,8 +56,6 @@ pub struct Options {
     pub is_retention_configured: bool,
     /// Whether a command runs this service. Its settings and stores are not the application's.
     pub is_command: bool,
-    /// Whether the lock manager is closed together with this engine.
-    pub closes_lock_manager: bool,
     /// Whether the journal's coordinations may have a consensus service that this command lacks.
     pub lacks_consensus: bool,
     /// Since when the fields of requests are checked. Runs that started earlier are exempt.
@@ -99,7 +97,6 @@ impl Default for Options {
             retention_interval: Duration::from_secs(3_600),
             is_retention_configured: false,
             is_command: false,
-            closes_lock_manager: false,
             lacks_consensus: false,
             checks_fields_since: None,
             store_fields: FieldsByStore::new(),

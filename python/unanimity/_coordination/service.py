@@ -456,7 +456,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         built_in = self._built_in_locks()
         locks = lock_manager_for_engine(self._manager(), built_in, self._long_lock_waits)
         is_default = built_in is self._own_locks or built_in is self._journal_locks
-        self._settings["closes_lock_manager"] = any(it is built_in for it in self._owned_parts)
         self._settings["service_record"] = new_record(built_in, is_default, self.stores)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self._service_config, bridge, self.stores)

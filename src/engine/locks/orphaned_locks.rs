@@ -30,8 +30,8 @@ use crate::protocol::lock_block::{guards_in, is_ticket, pins_in};
 use crate::protocol::lock_plan::PlannedLock;
 
 use super::locking::release_grants;
-use super::pins::pins_of_open;
-use super::step_locks::{locks_of_open, parked_keys};
+use super::pins::Parked;
+use super::step_locks::locks_of_open;
 use crate::engine::Found;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
@@ -192,21 +192,21 @@ impl Core {
         let ids = locking.map(|request| request.id.clone()).collect();
         let mut found: Vec<StoredCoordination> = answer_of(|it| journal.find_all(ids, it)).await?;
         found.retain(|stored| stored.completed_at.is_none());
-        let parked = parked_keys(&found);
+        let parked = Parked::among(&found);
         let found: HashMap<_, _> = found.iter().map(|it| (&it.request.id, it)).collect();
         let mut held = Vec::new();
         for request in &open {
             let stored = found.get(&request.id);
-            let pins = stored.map(|it| pins_of_open(it, &parked)).unwrap_or_default();
+            let pins = stored.map(|it| parked.pins_of(it)).unwrap_or_default();
             let own = stored.into_iter().filter(|_| !self.planned_locks(request).is_empty());
-            let own = own.flat_map(|it| locks_of_open(it, &parked));
+            let own = own.flat_map(|it| locks_of_open(it, &parked.keys));
             let own = own.filter(|(resource, _)| pins.iter().all(|it| it.0 != *resource));
             let own = own.map(|(resource, mode)| PlannedLock { resource, mode, participant: 0 });
             held.extend(own.chain(guards_in(request)).map(|lock| OpenLock {
                 request: self.lock_request(&request.id, &lock),
                 is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
             }));
-            let pins = pins.into_iter().map(|it| self.pin_request(&request.id, it));
+            let pins = pins.into_iter().map(|it| self.pin_request(request, it));
             held.extend(pins.map(|request| OpenLock { request, is_borrowed: true }));
         }
         Ok(held)

@@ -21,13 +21,14 @@ use crate::locks::{
 };
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
-use crate::model::request::CoordinationType::EventualConsistency;
-use crate::protocol::key_order::OrderingKey;
+use crate::model::request::CoordinationType::{EventualConsistency, SagaChoreography};
+use crate::model::step::StepState;
+use crate::protocol::key_order::{OrderingKey, Trouble, troubles};
 use crate::protocol::lock_block::{guard_of, pins_in};
-use crate::protocol::lock_plan::PlannedLock;
+use crate::protocol::lock_plan::{PlannedLock, is_change};
 
 use super::locking::release_grants;
-use super::step_locks::{locks_of_open, parked_keys};
+use super::step_locks::locks_of_open;
 use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
@@ -57,6 +58,13 @@ pub(super) fn release_lent(manager: &dyn LockManager, lent: &[(RequesterId, Gran
     }
 }
 
+/// Orphans pins. A manager that cannot do so on request orphans them when it is closed.
+pub(super) fn leave_pins(manager: &dyn LockManager, pins: &[(RequesterId, Grant)]) {
+    for (name, grant) in pins {
+        manager.leave_behind(&grant.lock_id, name);
+    }
+}
+
 /// A busy lock is left out: its block has then lost it, or a service of another journal uses it.
 pub(super) async fn acquire_pins(
     manager: &dyn LockManager,
@@ -75,27 +83,49 @@ pub(super) async fn acquire_pins(
     (pins, None)
 }
 
-/// The pins that an open coordination needs, if these keys are parked.
-pub(super) fn pins_of_open(
-    stored: &StoredCoordination,
-    parked: &BTreeSet<OrderingKey>,
-) -> Vec<(ResourceId, RequesterId)> {
-    let mut pins = pins_in(&stored.request);
-    if !pins.is_empty() && stored.request.kind == EventualConsistency {
-        let locks = locks_of_open(stored, parked);
-        pins.retain(|(pinned, _)| locks.iter().any(|(resource, _)| resource == pinned));
+/// A change's pin is an intent lock, like its own, so that other changes can be accepted.
+pub(super) fn pin_mode(request: &CoordinationRequest) -> LockMode {
+    if is_change(request) { LockMode::IntentExclusive } else { LockMode::Exclusive }
+}
+
+/// What is parked among some open coordinations.
+pub(super) struct Parked {
+    pub(super) keys: BTreeSet<OrderingKey>,
+    /// The choreographed sagas that have a parked hop.
+    sagas: BTreeSet<CoordinationId>,
+}
+
+impl Parked {
+    pub(super) fn among(open: &[StoredCoordination]) -> Self {
+        let changes = open.iter().filter(|it| it.request.kind == EventualConsistency);
+        let troubles = changes.flat_map(|it| troubles(&it.request, &it.steps));
+        let keys = troubles.filter(|(_, it)| *it == Trouble::Parked).map(|(key, _)| key);
+        let hops = open.iter().filter(|it| it.steps.iter().any(|it| it.state == StepState::Parked));
+        let sagas = hops.filter_map(|it| it.request.root.clone());
+        Self { keys: keys.collect(), sagas: sagas.collect() }
     }
-    pins
+
+    /// The pins that an open coordination needs.
+    pub(super) fn pins_of(&self, stored: &StoredCoordination) -> Vec<(ResourceId, RequesterId)> {
+        let request = &stored.request;
+        let mut pins = pins_in(request);
+        pins.retain(|_| !self.sagas.contains(&request.id));
+        if !pins.is_empty() && (request.kind == EventualConsistency || request.root.is_some()) {
+            let locks = locks_of_open(stored, &self.keys);
+            pins.retain(|(pinned, _)| locks.iter().any(|(resource, _)| resource == pinned));
+        }
+        pins
+    }
 }
 
 impl Core {
     pub(super) fn pin_request(
         &self,
-        id: &CoordinationId,
+        request: &CoordinationRequest,
         (resource, requester): (ResourceId, RequesterId),
     ) -> LockRequest {
-        let lock = PlannedLock { resource, mode: LockMode::Exclusive, participant: usize::MAX };
-        LockRequest { requester, ..self.lock_request(id, &lock) }
+        let lock = PlannedLock { resource, mode: pin_mode(request), participant: usize::MAX };
+        LockRequest { requester, ..self.lock_request(&request.id, &lock) }
     }
 
     /// The requests for the pins of a new coordination. They join a lock, so they never wait.
@@ -104,7 +134,7 @@ impl Core {
         let pins = pins_in(request).into_iter().filter(|_| can_pin);
         let timeout = Some(Duration::ZERO);
         let try_pin = |it| LockRequest { timeout, is_protected: false, ..it };
-        pins.map(|it| try_pin(self.pin_request(&request.id, it))).collect()
+        pins.map(|it| try_pin(self.pin_request(request, it))).collect()
     }
 
     /// Releases the orphaned locks of a requester that is no coordination, unless they are needed.
@@ -151,28 +181,23 @@ impl Core {
             return Some(BTreeSet::new());
         }
         self.revoke(ids.clone()).await.ok()?;
-        let mut open: Vec<StoredCoordination> =
-            answer_of(|reply| self.ports.journal.find_all(ids, reply)).await.ok()?;
+        let journal = &self.ports.journal;
+        let mut open = answer_of(|reply| journal.find_all(ids.clone(), reply)).await.ok()?;
+        if open.iter().any(|it| it.request.kind == SagaChoreography) {
+            let all = answer_of(|reply| journal.open_requests(reply)).await.ok()?;
+            let hops = all.iter().filter(|it| it.root.as_ref().is_some_and(|it| ids.contains(it)));
+            let hops = hops.map(|it| it.id.clone()).collect();
+            open.extend(answer_of(|reply| journal.find_all(hops, reply)).await.ok()?);
+        }
         open.retain(|it| it.completed_at.is_none());
-        let parked = parked_keys(&open);
-        Some(open.iter().flat_map(|it| pins_of_open(it, &parked)).map(|(_, name)| name).collect())
+        let parked = Parked::among(&open);
+        Some(open.iter().flat_map(|it| parked.pins_of(it)).map(|(_, name)| name).collect())
     }
 
     pub(super) fn unpin(&self, id: &CoordinationId) {
         let pins = lock(&self.pins.held).remove(id);
         if let (Some(pins), Some(manager)) = (pins, &self.ports.locks) {
             release_lent(manager.as_ref(), &pins);
-        }
-    }
-
-    /// Gives up the pins of an unfinished request, because this engine has closed.
-    pub(super) fn leave_pins(&self, manager: &dyn LockManager, pins: &[(RequesterId, Grant)]) {
-        // Otherwise they would stay for as long as the manager does.
-        if !manager.orphans_on_request() && !self.ports.options.closes_lock_manager {
-            return release_lent(manager, pins);
-        }
-        for (name, grant) in pins {
-            manager.leave_behind(&grant.lock_id, name);
         }
     }
 }
@@ -182,7 +207,7 @@ impl EngineState {
         let held = std::mem::take(&mut *lock(&core.pins.held));
         for (id, pins) in held {
             if self.table.slot_of(&id).is_some() || self.followers.has_kept_locks(&id) {
-                core.leave_pins(manager, &pins);
+                leave_pins(manager, &pins);
             } else {
                 release_lent(manager, &pins);
             }

@@ -31,15 +31,15 @@ use crate::model::request::{CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::{StepAnswer, StepResults, StepState, StepSummary, Work};
 use crate::model::value::Value;
 use crate::participants::{has_reference, resolved};
-use crate::protocol::key_order::{OrderingKey, Trouble, troubles};
-use crate::protocol::lock_block::{is_guard, pins_in};
+use crate::protocol::key_order::{OrderingKey, troubles};
+use crate::protocol::lock_block::{guards_in, is_guard, pins_in};
 use crate::protocol::lock_plan::{
     PlannedLock, is_change, key_fields, late_lock, plan, recorded_locks,
 };
 use crate::protocol::{Effect, Input};
 
 use super::locking::release_grants;
-use super::pins::{Lent, release_lent};
+use super::pins::{Lent, leave_pins, pin_mode, release_lent};
 use crate::engine::core::Core;
 use crate::engine::drive::EngineState;
 use crate::engine::table::{Entry, SlotKey};
@@ -165,13 +165,6 @@ fn locks_of_delivery<'a>(
     locks
 }
 
-/// The keys on which one of these open coordinations has a parked change.
-pub(super) fn parked_keys(open: &[StoredCoordination]) -> BTreeSet<OrderingKey> {
-    let changes = open.iter().filter(|it| it.request.kind == CoordinationType::EventualConsistency);
-    let troubles = changes.flat_map(|it| troubles(&it.request, &it.steps));
-    troubles.filter(|(_, it)| *it == Trouble::Parked).map(|(key, _)| key).collect()
-}
-
 /// The locks that an open coordination holds according to the journal, if these keys are parked.
 pub(crate) fn locks_of_open(
     stored: &StoredCoordination,
@@ -208,7 +201,8 @@ impl Entry {
     pub(crate) fn plan_step_locks(&mut self) {
         let request = self.machine.request();
         let has_steps = request.kind.has_steps() && self.machine.run().is_none();
-        if !has_steps || self.machine.locks().is_empty() {
+        let joins_pins = self.locks.is_resumed && !self.origin.lenders.is_empty();
+        if !has_steps && !joins_pins || self.machine.locks().is_empty() {
             return;
         }
         let is_late = |step: &usize| late_keys(request, *step).next().is_some();
@@ -258,7 +252,7 @@ impl Entry {
         }
         let is_left = |it: &(RequesterId, Grant)| is_shutdown && self.has_pin_of(&it.0);
         let (left, others): (Lent, Lent) = steps.lent.iter().cloned().partition(is_left);
-        core.leave_pins(manager.as_ref(), &left);
+        leave_pins(manager.as_ref(), &left);
         release_lent(manager.as_ref(), &others);
     }
 
@@ -319,6 +313,8 @@ impl EngineState {
             |it: &&Grant| matches!(it.mode, LockMode::Exclusive | LockMode::IntentExclusive);
         let held = parent.locks.grants.iter().filter(writes);
         entry.origin.lenders.extend(held.map(|it| (it.resource.clone(), name.clone())));
+        let lent = parent.locks.steps.iter().flat_map(|it| &it.lent).filter(|it| writes(&&it.1));
+        entry.origin.lenders.extend(lent.map(|(name, it)| (it.resource.clone(), name.clone())));
     }
 
     /// Makes the next attempt of a compensation wait for the keys in these results.
@@ -371,12 +367,15 @@ impl EngineState {
         }
     }
 
-    /// Acquires the late keys of a resumed saga again.
+    /// Acquires the pins and the late keys of a resumed transaction or saga again.
     pub(crate) fn resume_step_locks(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get_mut(key).filter(|it| !it.is_delivery()) else { return };
         let Some(steps) = &mut entry.locks.steps else { return };
         let view = entry.machine.view();
-        steps.ahead = known_late_locks(entry.machine.request(), &view.steps, view.decision);
+        let request = entry.machine.request();
+        steps.ahead = known_late_locks(request, &view.steps, view.decision);
+        let pinned = entry.origin.lenders.keys().filter(|_| request.root.is_none());
+        steps.ahead.extend(pinned.map(|it| (it.clone(), pin_mode(request))));
         self.advance_step_locks(core, key);
     }
 
@@ -459,16 +458,21 @@ impl EngineState {
             }
             None => {}
         }
-        let wanted = self.wanted_locks(core, key);
+        let mut wanted = self.wanted_locks(core, key);
         let is_aside = core.reachability.get().missing().next().is_some();
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
+        let is_idle = wanted.is_empty();
+        if entry.locks.is_resumed {
+            // Its guards are among the orphaned locks.
+            wanted.extend(as_locks(guards_in(entry.machine.request())));
+        }
         entry.keep_only(core, &wanted);
         let own = RequesterId::from(entry.id());
         let Some(steps) = entry.locks.steps.as_mut().filter(|_| !is_aside) else { return };
         // A host that has restored its table reports the orphans only to its own process.
-        if steps.has_orphans || is_parked || wanted.is_empty() {
+        if steps.has_orphans || is_parked || is_idle {
             steps.ahead = wanted.difference(&steps.held).cloned().collect();
             steps.has_orphans = !steps.ahead.is_empty();
             if !steps.has_orphans {

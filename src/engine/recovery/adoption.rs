@@ -112,7 +112,7 @@ impl EngineState {
         }
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty() && !entry.is_delivery();
-        // A two-phase commit only relies on its pins, whereas a step joins them.
+        // A two-phase commit joins its pins without waiting, so they must have been kept.
         if request.kind.has_steps()
             || core.ports.locks.as_ref().is_some_and(|it| it.keeps_orphaned())
         {

@@ -17,7 +17,7 @@ from oracles.block_counter import Counter, service_of, write
 from servers.journal_databases import journal_dsn
 from servers.lock_backends import fresh, lock_ensemble
 from servers.server_places import free_ports
-from unanimity import Permanent
+from unanimity import CoordinationService, Permanent, PostgresLockManager
 from waiting import until
 
 KINDS = ["two_phase_commit", "saga_orchestration", "saga_choreography", "eventual_consistency"]
@@ -41,6 +41,27 @@ async def die_in_block(folder, options, kind):
     service = service_of(stores_in(Path(folder)), json.loads(options))
     async with service, service.lock("counter/n"):
         await service.coordinate_transaction(of_block(kind))
+
+
+async def die_as_adopter(folder, options, _):
+    stores = stores_in(Path(folder))
+    stores["counter"].is_open.clear()
+    async with service_of(stores, json.loads(options)) as service:
+        await stores["counter"].is_called.wait()
+        # It has then replaced its orphaned locks.
+        await until(lambda: is_held_once(service, "counter"))
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+async def is_held_once(service, resource):
+    return len(await service.locks(resource)) == 1
+
+
+async def run_until_killed(function, folder, options, kind):
+    words = [sys.executable, __file__, function.__name__, folder, json.dumps(options), kind]
+    environment = os.environ | {"PYTHONPATH": suite.python_path()}
+    ended = await asyncio.to_thread(forked.run, words, env=environment)
+    assert ended.returncode == -signal.SIGKILL
 
 
 def options_of(manager, request, folder):
@@ -102,10 +123,7 @@ async def test_a_transaction_waits_for_the_request_of_a_dead_block(
             return service
 
         survivor = None if manager == "restored host" else await start_survivor()
-        words = [sys.executable, __file__, tmp_path, json.dumps(options[3]), kind]
-        environment = os.environ | {"PYTHONPATH": suite.python_path()}
-        ended = await asyncio.to_thread(forked.run, words, env=environment)
-        assert ended.returncode == -signal.SIGKILL
+        await run_until_killed(die_in_block, tmp_path, options[3], kind)
         survivor = survivor or await start_survivor()
         impatient = replace(PLAIN, timeout_seconds=1 if "host" in manager else 8)
         result = await survivor.coordinate_transaction(impatient)
@@ -117,6 +135,73 @@ async def test_a_transaction_waits_for_the_request_of_a_dead_block(
         assert (await waiting).success
         assert list(stores["counter"].writes()) == ["of-block", "plain"]
         await until(lambda: has_no_locks(survivor))
+
+
+@pytest.mark.long
+async def test_a_change_keeps_the_key_if_its_adopter_is_killed_too(request, tmp_path):
+    options, kind = options_of("postgres", request, tmp_path)[0], "eventual_consistency"
+    (tmp_path / "apply.SIGKILL").touch()
+    for function in (die_in_block, die_as_adopter):
+        await run_until_killed(function, tmp_path, options, kind)
+    async with service_of({"counter": Counter(tmp_path)}, options) as service:
+        result = await service.coordinate_transaction(replace(PLAIN, timeout_seconds=8))
+        assert result.code == "transaction.aborted.lock_timeout"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [KINDS[0], KINDS[1], KINDS[3]])
+async def test_a_request_keeps_the_key_if_its_service_is_closed(kind, postgres, tmp_path):
+    stores, journal = stores_in(tmp_path), journal_dsn(postgres)
+    stores["counter"].is_open.clear()
+    async with PostgresLockManager(journal) as locks:
+        service = CoordinationService(stores, journal=journal, lock_manager=locks)
+        async with service.lock("counter/n"):
+            caller = asyncio.create_task(service.coordinate_transaction(of_block(kind)))
+            await stores["counter"].is_called.wait()
+            await service.close(0)
+            await caller
+    async with service_of({"counter": Counter(tmp_path)}, {"journal": journal}) as service:
+        result = await service.coordinate_transaction(replace(PLAIN, timeout_seconds=3))
+        assert result.code == "transaction.aborted.lock_timeout"
+        async with service_of(stores_in(tmp_path), {"journal": journal}):
+            assert (await service.coordinate_transaction(PLAIN)).success
+
+
+async def test_a_restart_does_not_lock_the_key_of_a_parked_choreography(tmp_path):
+    async def reject(_):
+        raise Permanent("no")
+
+    stores, options = stores_in(tmp_path), {"journal": tmp_path / "journal.db"}
+    stores["counter"].execute_operation = stores["other"].compensate_operation = reject
+    async with service_of(stores, options) as service:
+        async with service.lock("counter/n"):
+            caller = asyncio.create_task(service.coordinate_transaction(of_block(KINDS[2])))
+            await until(service.dead_letters)
+        await service.close(0)
+        await caller
+    async with service_of(stores_in(tmp_path), options) as service:
+        assert (await service.coordinate_transaction(PLAIN)).success
+        await service.close(0)
+
+
+@pytest.mark.long
+async def test_a_step_of_an_adopted_saga_can_submit_a_change_of_the_key(tmp_path):
+    options, stores = {"journal": str(tmp_path / "journal.db")}, stores_in(tmp_path)
+    (tmp_path / "apply.SIGKILL").touch()
+    await run_until_killed(die_in_block, tmp_path, options, KINDS[1])
+    execute, results = stores["counter"].execute_operation, []
+
+    async def submit_change(call):
+        if call.transaction_id == "of-block":
+            results.append(
+                await service.coordinate_transaction(write(f"{KINDS[3]}/strong", "c", 3))
+            )
+        return await execute(call)
+
+    stores["counter"].execute_operation = submit_change
+    async with (service := service_of(stores, options)):
+        assert (await service.wait_for("of-block")).success
+    assert [it.success for it in results] == [True]
 
 
 async def has_no_locks(service):
@@ -140,4 +225,4 @@ async def test_a_parked_request_does_not_keep_the_key_of_its_block(kind, tmp_pat
 
 
 if __name__ == "__main__":
-    asyncio.run(die_in_block(*sys.argv[1:]))
+    asyncio.run(globals()[sys.argv[1]](*sys.argv[2:]))

@@ -263,7 +263,6 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
         )?,
         is_retention_configured: config.contains("finished_days")?,
         is_command: number(config, "is_command")?.unwrap_or(false),
-        closes_lock_manager: number(config, "closes_lock_manager")?.unwrap_or(false),
         store_fields: store_fields.map(|it| fields_by_store(&it)).transpose()?.unwrap_or_default(),
         journal_values_max: number(config, "journal_values_max_bytes")?,
         starts_without_stores: number(config, "starts_without_stores")?.unwrap_or(false),
