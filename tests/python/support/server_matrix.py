@@ -171,7 +171,7 @@ def install(entry: Entry, prefix: Path) -> str:
         create = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(prefix), *channel]
         subprocess.run([*create, *entry.packages], check=True)
     if entry.clients:
-        pins = [f"--constraints={ROOT}/requirements-{of}.txt" for of in ("dev", "clients")]
+        pins = [f"--constraints={ROOT}/requirements/{of}.txt" for of in ("dev", "clients")]
         if interpreter(entry, prefix) != sys.executable:
             # Not all pinned versions exist for every Python.
             pins = []
