@@ -8,4 +8,4 @@ runs:
         rustup default "$VERSION"
       shell: bash
       env:
-        VERSION: 1.95.0
+        VERSION: 1.100.1

@@ -5,8 +5,7 @@
 //! disabled, because they cost an extra 7 MiB in an idle process and 25 MiB under load, with no
 //! measurable speedup. The `mimalloc` crate's allocator type is not used because it requests every
 //! block as aligned. That makes mimalloc take a slow path and over-allocate, unless the size is a
-//! power of two. Invariants: a block is aligned as its layout requires. A thread started in a
-//! forked child can allocate.
+//! power of two. Invariant: a block is aligned as its layout requires.
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -18,30 +17,6 @@ use libmimalloc_sys::{
 const ALIGNMENT: usize = 16;
 
 pub(crate) struct Allocator;
-
-/// Makes every fork hold the lock on the allocator's thread list. Otherwise a thread that starts or
-/// exits during the fork would leave it locked in the child.
-///
-/// Call this before any other fork handler is registered. It then locks last and unlocks first, so
-/// the other handlers can allocate, and can wait for threads that do.
-#[cfg(unix)]
-pub(crate) fn protect_from_forks() {
-    unsafe extern "C" {
-        fn unanimity_lock_allocator();
-        fn unanimity_unlock_allocator();
-    }
-    extern "C" fn lock() {
-        // SAFETY: no thread forks from inside the allocator, so this thread does not hold the lock.
-        unsafe { unanimity_lock_allocator() }
-    }
-    extern "C" fn unlock() {
-        // SAFETY: this thread holds the lock, or is the child's copy of the thread that held it.
-        unsafe { unanimity_unlock_allocator() }
-    }
-    // A second set of handlers would deadlock on the first.
-    static ONCE: std::sync::Once = std::sync::Once::new();
-    ONCE.call_once(|| unanimity::db::process::at_fork(lock, unlock, unlock));
-}
 
 /// Whether every block of this size is sufficiently aligned.
 const fn is_plain(layout: Layout) -> bool {

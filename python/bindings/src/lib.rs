@@ -151,8 +151,6 @@ mod _engine {
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
-        #[cfg(unix)]
-        crate::allocator::protect_from_forks();
         crate::observe::logging::start();
         // No other thread can fork during this call, because this one holds the GIL.
         unanimity::db::sqlite::initialize();
