@@ -9,10 +9,12 @@ import importlib.metadata
 import os
 import platform
 import re
+import resource
 import sqlite3
 import subprocess
 import sys
 import tempfile
+import time
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -54,6 +56,15 @@ def machine_facts(journals: Path) -> dict[str, Any]:
         "restate": _restate_version(),
         "rustc": _output("rustc", "--version"),
     }
+
+
+def others_seconds() -> float:
+    """Return the CPU time used since boot, except by this process and its children."""
+    # user, nice, system, idle, iowait, irq, softirq, steal
+    spent = [int(each) for each in Path("/proc/stat").read_text().split()[1:9]]
+    own = resource.getrusage(resource.RUSAGE_CHILDREN)
+    ticks = sum(spent) - spent[3] - spent[4]
+    return ticks / os.sysconf("SC_CLK_TCK") - own.ru_utime - own.ru_stime - time.process_time()
 
 
 def _filesystem(folder: Path) -> str:

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import resource
 import shutil
 import subprocess
 import sys
@@ -23,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from facts import machine_facts
+from facts import machine_facts, others_seconds
 from growth_page import AXES, LARGE_THINGS, Axis, Row, cliffs, held_up, page, plots_of
 from summary import shortened
 
@@ -55,12 +53,12 @@ def _measured(given: argparse.Namespace) -> bool:
     """Measure, and return whether the results are complete and so may be saved."""
     facts = {**machine_facts(_ROOT / "target"), "rounds": given.rounds}
     rows: list[Row] = []
-    started, busy = time.monotonic(), _others_seconds()
+    started, busy = time.monotonic(), others_seconds()
     for number in range(given.rounds):
         rows += _round(number, given)
     seconds = time.monotonic() - started
     print(f"measured for {seconds:,.0f} s")
-    others = (_others_seconds() - busy) / seconds
+    others = (others_seconds() - busy) / seconds
     facts["beside"] = {"date": facts["date"], "rounds": given.rounds, "others": round(others, 2)}
     is_whole = not given.quick and not given.points and given.beside
     if is_whole and not given.axes:
@@ -77,15 +75,6 @@ def _measured(given: argparse.Namespace) -> bool:
     if any("failed" in row for row in rows):
         raise SystemExit(1)
     return False
-
-
-def _others_seconds() -> float:
-    """Return the CPU time that programs other than the cases have used since boot."""
-    # user, nice, system, idle, iowait, irq, softirq, steal
-    spent = [int(each) for each in Path("/proc/stat").read_text().split()[1:9]]
-    own = resource.getrusage(resource.RUSAGE_CHILDREN)
-    ticks = sum(spent) - spent[3] - spent[4]
-    return ticks / os.sysconf("SC_CLK_TCK") - own.ru_utime - own.ru_stime
 
 
 def _arguments() -> argparse.Namespace:

@@ -1,6 +1,6 @@
 # The benchmarks, and their peers. `make help-benchmarks` lists the commands.
 
-.PHONY: bench bench-peers bench-growth bench-counts bench-docs
+.PHONY: bench bench-peers bench-growth bench-sweep bench-counts bench-docs
 
 $(BENCH_VENV)/ready: benches/requirements.txt
 	$(PYTHON) -m venv $(BENCH_VENV)
@@ -35,6 +35,11 @@ bench-peers: $(BENCH_VENV)/ready $(PEERS_VENV)/ready
 bench-growth: $(BENCH_VENV)/ready
 	$(MAKE) python RELEASE=1
 	$(BENCH_VENV)/bin/python benches/growth.py $(BENCH)
+
+# make bench-sweep      every feature through each interface, as benches/results/sweep.md (6 minutes); BENCH=memory picks
+bench-sweep: $(BENCH_VENV)/ready
+	$(MAKE) python RELEASE=1
+	PYTHONPATH=python:benches $(BENCH_VENV)/bin/python -m sweep $(BENCH)
 
 # make bench-counts     instructions of every hot path, held against those that are kept; ACCEPT=1 keeps them, BENCH=request picks
 bench-counts:
