@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
-from .._backends.events.buses import InProcessEventBus
 from .._base.formatting import command
 from .._base.journal_address import shown_journal
 from .._engine import Coordinator, Runs, Waits
@@ -62,6 +61,8 @@ class Internals:
 
     def keep_in_memory(self) -> None:
         """Replace the journal and the configuration's servers, before the start."""
+        from .._backends.events.buses import InProcessEventBus
+
         service = self._service
         vars(service)["_journal"] = "memory:"
         replacements = {"consensus": None, "lock_manager": None, "event_bus": InProcessEventBus()}

@@ -3,6 +3,7 @@
 The journal is read through a single reader, which is the journal itself or a service. Changes to a
 coordination are sent to the process that drives it. Everything here blocks. Invariant: a reader is
 opened for writing for only one change, because each opening of a journal provides only one writer.
+Every command imports this module, so it imports what only some of them need on first use.
 """
 
 from __future__ import annotations
@@ -32,22 +33,20 @@ from ..._observe.history.records import ALL, unstarted_among, unstarted_filter
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
 from ..._workflows.client.step_records import describe_or_step
-from ..._workflows.replay.recorded_values import plain
 from .client import ServiceClient, running_services
-from .cluster import status_of_cluster
 from .health import cut_off_services, read_health
 from .local_sockets import NODE
-from .locks import Locks, read_locks
 from .offline_actions import OfflineActions
 from .redriving import parked_steps, plan_of
 from .service_reader import ServiceReader
 from .stuck import AFTER_SECONDS, OpenWork, find_open_work, open_coordinations
-from .workflow_actions import InOwnService, Operator
 
 if TYPE_CHECKING:
     from ..._backends.locks.native import NativeLockManager
     from ..._config import CoordinationConfig
     from ..._observe.health import Problem
+    from .locks import Locks
+    from .workflow_actions import InOwnService, Operator
 
 Reader: TypeAlias = JournalReader | ServiceClient | ServiceReader
 Service: TypeAlias = ServiceClient | ServiceReader
@@ -249,6 +248,8 @@ class Deployment:
 
     def locks(self, server: NativeLockManager | None = None) -> Locks:
         """Read the locks from the best source. `server` replaces the configured lock manager."""
+        from .locks import read_locks
+
         return read_locks(self, server)
 
     def problems(self) -> list[Problem]:
@@ -264,6 +265,8 @@ class Deployment:
 
     def cluster(self) -> ClusterStatus | None:
         """Query the configured nodes, or else a service's own node."""
+        from .cluster import status_of_cluster
+
         statuses = (service.nodes() for service in self.services().values())
         own = (ClusterStatus(it) for it in statuses if it is not None)
         if self.config is None or not has_cluster(self.config):
@@ -360,12 +363,16 @@ class Deployment:
 
     def send(self, run_id: str, topic: str, value: Any, reason: str) -> None:
         """Send a message to a run."""
+        from ..._workflows.replay.recorded_values import plain
+
         run_id = self._follow_joins(run_id)
         self._open_run(run_id)
         self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
 
     def operator(self) -> Operator:
         """Return the object that changes queues and schedules, and acts on one or many runs."""
+        from .workflow_actions import Operator
+
         return Operator(self.services().values(), self.in_own_service)
 
     def _follow_joins(self, run_id: str) -> str:

@@ -18,10 +18,8 @@ from urllib.parse import urlsplit
 
 from ..._backends.locks.services import ServiceRecord, parse
 from ..._config.node import has_cluster
-from ..._coordination.builders import event_bus_of, is_shared, lock_manager_of
 from ..._exceptions import ConfigError, ConsensusError, UnanimityError
 from ..._observe.health import Part, Problem, distinct, name_of, probed, problems_of_members
-from .cluster import status_of_cluster
 
 if TYPE_CHECKING:
     from ..._config import CoordinationConfig
@@ -69,6 +67,9 @@ def services_without_journal(status: Mapping[str, Any]) -> list[Problem]:
 
 
 async def _probe_configured(config: CoordinationConfig) -> list[Problem]:
+    # Most commands probe nothing, and the clients are slow to import.
+    from ..._coordination.builders import event_bus_of, is_shared, lock_manager_of
+
     probes: list[Awaitable[list[Problem]]] = []
     database, locks, bus = config.database.connection_string, config.lock_manager, config.event_bus
     # A configuration that cannot create a component is reported by those who need it.
@@ -103,6 +104,8 @@ async def probe_manager(name: str, manager: Any) -> list[Problem]:
 
 
 async def _probe_nodes(config: CoordinationConfig) -> list[Problem]:
+    from .cluster import status_of_cluster
+
     try:
         status = await status_of_cluster(config)
     except ConfigError:

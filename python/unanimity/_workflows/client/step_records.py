@@ -16,14 +16,13 @@ from ..._engine import RunHistory
 from ..._exceptions import InvalidRequest
 from ..._observe.history.records import CoordinationRecord
 from ..._types import CoordinationResult, Failure, TransactionState
-from ..replay.error_policy import PAUSE_SECONDS
-from ..replay.inline_step_fingerprints import without_fingerprint
 
 if TYPE_CHECKING:
     from ..._coordination.service import ServiceCore
     from ..._engine import RecordedCall
     from ..._observe.history.reader import HistoryReader
 
+_POLL_SECONDS = 0.1
 # The coordination state and the step state for each state of a call. A step that has failed was
 # still recorded completely.
 _STATES = {
@@ -74,7 +73,7 @@ def result_of_step(step: CoordinationRecord) -> CoordinationResult:
 async def wait_for_step(service: ServiceCore, step: CoordinationRecord) -> CoordinationResult:
     """Wait until a step has ended or is parked."""
     while step.state is TransactionState.PREPARING:
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
         step = await _again(service, step)
     return result_of_step(step)
 
@@ -97,7 +96,7 @@ async def resolve_step(
     )
     step = await _again(service, step)
     while step.completed_at is None and call[0] in await service.list_active_coordinations():
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
         step = await _again(service, step)
     return result_of_step(await _again(service, step))
 
@@ -111,6 +110,9 @@ async def _again(service: ServiceCore, step: CoordinationRecord) -> Coordination
 
 
 def _row_of(id: str, run: dict[str, Any], records: str | None) -> dict[str, Any] | None:
+    # Most commands need nothing of the replay, which is slow to import.
+    from ..replay.inline_step_fingerprints import without_fingerprint
+
     calls = [] if records is None else RunHistory(records).calls()
     run_id = run["coordination_id"]
     call = next((it for it in calls if it.kind == "step" and it.id_in(run_id) == id), None)
