@@ -120,7 +120,8 @@ def _run(
 def _section(
     scenario: Scenario, size: int, journals: list[str], columns: list[list[tuple[Timing, Timing]]]
 ) -> Iterator[str]:
-    yield f"\n## {scenario.__name__.title()}\n\nn is {size:,} and {10 * size:,}: {scenario.__doc__}\n"
+    yield f"\n## {scenario.__name__.title()}\n"
+    yield f"n is {size:,} and {10 * size:,}. {scenario.__doc__}\n"
     heads = (f"{_JOURNALS[it]}: small | large | growth | plain | ratio" for it in journals)
     yield f"| feature | interface | {' | '.join(heads)} |"
     yield "| --- | --- |" + " ---: |" * 5 * len(journals)

@@ -6,7 +6,6 @@ loop, and none of its `await`s suspends it. Invariant: a timed call that fails e
 
 from __future__ import annotations
 
-import functools
 import inspect
 import json
 import sqlite3
@@ -18,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
+from functools import partial, wraps
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -117,6 +117,11 @@ class Plain:
         update = "ON CONFLICT (id) DO UPDATE SET body = excluded.body"
         self.run(f"INSERT INTO items VALUES (?, ?, ?) {update}", *rows)
 
+    def put_each(self, count: int, size: int = 1) -> None:
+        """Write `count` rows, `size` of them in each commit."""
+        for first in range(0, count, size):
+            self.put(*range(first, first + size))
+
     def read(self, clause: str = "", columns: str = "body") -> list[Any]:
         """Query the table, and parse the JSON."""
         rows = self.db.execute(f"SELECT {columns} FROM items {clause}").fetchall()
@@ -187,7 +192,7 @@ class Bench:
     def callback(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
         """Make a coroutine function into the kind of function that the interface calls."""
 
-        @functools.wraps(function)
+        @wraps(function)
         def blocking(*arguments: Any, **named: Any) -> Any:
             return without_loop(function(*arguments, **named))
 
@@ -218,7 +223,7 @@ class Bench:
             for number in range(self.n):
                 await done(function(number))
 
-        await self.time(feature, lambda: loop(call), plain and (lambda: loop(plain)))
+        await self.time(feature, partial(loop, call), plain and partial(loop, plain))
 
     async def read(
         self,
@@ -233,20 +238,20 @@ class Bench:
         work: int | None = None,
     ) -> None:
         """Time a read through each interface that has it. `query` has arguments of `Plain.read`."""
-        plain = None if query is None else functools.partial(self.plain.read, *query)
-        timed = functools.partial(self.time, feature, plain=plain, work=work, repeats=_READS)
+        plain = None if query is None else partial(self.plain.read, *query)
+        timed = partial(self.time, feature, plain=plain, work=work, repeats=_READS)
         if call := service or both:
-            await timed(functools.partial(call, self.service))
+            await timed(partial(call, self.service))
         if self.is_blocking:
             return
         if call := inspector or both:
             outside = unanimity.Inspector(self.journal)
-            await timed(functools.partial(call, outside), interface="Inspector")
+            await timed(partial(call, outside), interface="Inspector")
         if command:
             await self.command(feature, command.split(), query, work=work)
         if page:
-            get = self._console = self._console or await to_thread(self._open_console)
-            await timed(lambda: to_thread(get, page), interface="console")
+            self._console = self._console or await to_thread(self._open_console)
+            await timed(partial(to_thread, self._console, page), interface="console")
 
     async def command(
         self,

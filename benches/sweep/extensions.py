@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +22,7 @@ def _workflows(b: Bench) -> SimpleNamespace:
     """Declare the same workflows for either interface."""
     api: Any = unanimity.sync.durable if b.is_blocking else durable
 
-    def declared(decorator: Any, **options: Any) -> Any:
+    def declared(decorator: Any, **options: Any) -> Callable[[Any], Any]:
         return lambda it: decorator(name=it.__name__, **options)(b.callback(it))
 
     @declared(api.step)
@@ -89,10 +90,7 @@ async def workflows(b: Bench) -> None:
             service.list_workflows(flows.listener, state=("running", "waiting", "asleep")), 1
         )
 
-    def commits() -> None:
-        for i in ids:
-            b.plain.put(i)
-
+    commits = partial(b.plain.put_each, b.n)
     await b.each("runs of one step", lambda i: run(flows.steps, 1), b.plain.put)
     await b.time("steps", partial(run, flows.steps, b.n, "long"), commits)
     await b.time("children", partial(run, flows.parent, b.n), commits)
@@ -162,7 +160,9 @@ async def memory(b: Bench) -> None:
             for i in some:
                 await done(call(i))
 
-        await b.time(f"10 × {feature}", calls, plain and (lambda: [*map(plain, some)]), work=work)
+        await b.time(
+            f"{feature}, 10 calls", calls, plain and (lambda: [*map(plain, some)]), work=work
+        )
 
     def two(i: int) -> None:
         b.plain.put(i)
@@ -210,7 +210,7 @@ async def memory(b: Bench) -> None:
     await b.time("`documents`", facts.documents, partial(b.plain.read, *COUNT))
     await b.time("`compare`", facts.compare, b.plain.read)
     await b.time("propose a draft of n / 10", propose, partial(b.plain.put, *range(b.n // 10)))
-    await b.read("list drafts", ONE, service=lambda it: it.drafts(), page="/drafts", work=1)
+    await b.read("list drafts", ONE, service=lambda it: it.drafts(), page="/drafts")
     await b.time("approve the draft", approve, partial(b.plain.put, *range(b.n // 10)))
     await b.time("revert the draft", revert, partial(b.plain.put, *range(b.n // 10)))
     await b.time("`erase`", lambda: facts.erase("ann"), partial(b.plain.run, "DELETE FROM items"))

@@ -49,7 +49,7 @@ class Account:
 async def until(condition: Any, b: Bench) -> None:
     """Poll a coroutine function until it returns a true value."""
     while not await condition():
-        await done(time.sleep(0.005) if b.is_blocking else asyncio.sleep(0.005))
+        await done((time.sleep if b.is_blocking else asyncio.sleep)(0.005))
 
 
 def _name(kind: CoordinationType) -> str:
@@ -85,6 +85,9 @@ async def requests(b: Bench) -> None:
     service = await b.start({"left": left, "right": right})
     own = b.stack.enter_context(closing(Plain(b.addresses["left"])))
     insert, both = b.sql(INSERT), ["left", "right"]
+
+    async def submit(kind: CoordinationType, i: int) -> None:
+        await _submit(b, kind, f"{kind.value}{i}", both)
 
     def two(i: int) -> None:
         b.plain.put(i)
@@ -136,16 +139,15 @@ async def requests(b: Bench) -> None:
         return b.plain.read(*ONE), b.plain.read(*ONE)
 
     for kind in _TYPES:
-        await b.each(_name(kind), lambda i, k=kind: _submit(b, k, f"{k.value}{i}", both), two)
-    first = _TYPES[0]
-    await b.each("repeated id", lambda i: _submit(b, first, f"{first.value}{i}", both), reads)
+        await b.each(_name(kind), partial(submit, kind), two)
+    await b.each("repeated id", partial(submit, _TYPES[0]), reads)
     await b.each("transaction block", block, two)
     await b.each("`after_commit=True`", partial(block, later=True), two)
     await b.each(
         "`retry` with `tx.lock`", lambda i: service.retry(f"r{i}", b.callback(change)), two
     )
     await b.each("`tx.enlist`", enlisted, two)
-    await b.time("outbox", outbox, lambda: [two(i) for i in range(b.n)])
+    await b.time("outbox", outbox, partial(b.plain.put_each, 2 * b.n))
     await b.each("`lock`", lock)
     await b.each("`fetch`", lambda i: fetch(), reads)
     await b.each("`read`", lambda i: service.read(b.callback(fetch)), reads)
@@ -178,7 +180,7 @@ async def operations(b: Bench) -> None:
 
     for kind in _TYPES:
         at_once = kind is CoordinationType.TWO_PHASE_COMMIT
-        plain = partial(b.plain.put, *ids) if at_once else lambda: [b.plain.put(i) for i in ids]
+        plain = partial(b.plain.put_each, b.n, b.n if at_once else 1)
         await b.time(_name(kind), partial(_submit, b, kind, kind.value, stores), plain)
     await b.time("`explain`", lambda: service.explain(_request(b, _TYPES[0], "plan", stores)))
     many = [[f"m{i}", "", "{}"] for i in ids]
@@ -188,7 +190,7 @@ async def operations(b: Bench) -> None:
     await b.time("files", add, write_files)
     text = "x" * 10_000 * b.n
     add = partial(block, lambda tx: tx.on(rows).execute(b.sql(INSERT), ["large", "", text]))
-    await b.time("a value of 10 kB × n", add, partial(b.plain.put, "large", body=text))
+    await b.time("a value of n times 10 kB", add, partial(b.plain.put, "large", body=text))
     await b.time("`tx.lock`", partial(block, lock))
     await b.read(
         "describe a saga",
@@ -216,14 +218,15 @@ async def events(b: Bench) -> None:
             await _append(b, "ada", 100, "copy")
 
     def plain_append() -> None:
-        for first in batches:
-            b.plain.put(*range(first, first + 100))
+        for _ in ("events", "projection"):
+            b.plain.put_each(b.n, 100)
+
+    def plain_change() -> None:
+        b.plain.put(len(b.plain.read()))
 
     stores = {"rows": rows, "audit": Ignoring(), "copy": SqlProjection(rows, record)}
     service, batches = await b.start(stores), range(0, b.n, 100)
-    await b.time(
-        "append and project, 100 at a time", append, lambda: [plain_append() for _ in "ab"]
-    )
+    await b.time("append and project, 100 at a time", append, plain_append)
     await b.read(
         "read the stream",
         ("",),
@@ -241,10 +244,14 @@ async def events(b: Bench) -> None:
     accounts, account = Aggregates(service, Account, "audit"), Account()
     for _ in range(b.n):
         account.deposit(1)
-    await b.time("save an aggregate", lambda: accounts.add("bob", account), plain_append)
+    await b.time(
+        "save an aggregate",
+        lambda: accounts.add("bob", account),
+        partial(b.plain.put_each, b.n, b.n),
+    )
     await b.time("load an aggregate", lambda: accounts.get("bob"), b.plain.read)
     change = partial(accounts.change, "bob", Account.deposit, 1)
-    await b.time("change an aggregate", change, lambda: (b.plain.read(), b.plain.put(1)))
+    await b.time("change an aggregate", change, plain_change)
 
 
 async def appends(b: Bench) -> None:
@@ -274,7 +281,7 @@ async def history(b: Bench) -> None:
     service, ids = await b.start({"rows": rows, "copy": copy}), range(b.n)
     keys = {"rows": "items.id", "copy": "items.id"}
     fill = partial(b.fill, lambda i: _request(b, _TYPES[0], str(i), ["rows"]))
-    await b.time("50 callers", fill, lambda: [b.plain.put(*ids[i : i + 50]) for i in ids[::50]])
+    await b.time("50 callers", fill, partial(b.plain.put_each, b.n, 50))
     async with entered(service.transaction()) as tx:
         copies = [[f"{i}-0", str(i), "{}"] for i in ids]
         tx.on(copy).executemany(b.sql(INSERT), copies)
@@ -352,4 +359,4 @@ async def trouble(b: Bench) -> None:
             await held.enter_async_context(entered(service.lock(f"job/{i}")))
         await b.read("n locks", ("",), both=lambda it: it.locks(), command="locks", page="/waits")
     is_broken = False
-    await b.time("`redrive_all`", redrive, lambda: [b.plain.put(i) for i in range(b.n)])
+    await b.time("`redrive_all`", redrive, partial(b.plain.put_each, b.n))
