@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 from datetime import datetime, timedelta, timezone
-from functools import cache
+from functools import lru_cache
 from typing import Any
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
@@ -31,13 +31,14 @@ def fields_in(row: dict[str, Any], kind: type) -> dict[str, Any]:
     """
     return {
         name: utc_time_or_none(row[name]) if is_time else row[name]
-        for name, is_time in _fields_of(kind)
+        for name, is_time in fields_of(kind)
         if name in row
     }
 
 
-@cache
-def _fields_of(kind: Any) -> tuple[tuple[str, bool], ...]:
+@lru_cache(256)
+def fields_of(kind: Any) -> tuple[tuple[str, bool], ...]:
+    """Return the name of each field of a dataclass, and whether it is a timestamp."""
     return tuple((field.name, field.name.endswith("_at")) for field in fields(kind))
 
 

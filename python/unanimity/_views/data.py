@@ -11,12 +11,13 @@ import base64
 import json
 import math
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import fields, is_dataclass
-from datetime import date, time, timedelta
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, timedelta
 from enum import Enum
 from pathlib import PurePath
 from typing import Any
 
+from .._base.times import fields_of
 from .._values import encode
 from .viewed import Viewed
 
@@ -36,12 +37,19 @@ def as_json(value: object, indent: int | None = None) -> str:
 
 def as_plain(value: object) -> Any:
     """Convert a value to plain data for JSON. A timedelta becomes seconds."""
+    # Exports convert millions of values, and nearly all of them have one of these exact types.
+    if value is None or (type(value) is str and value.isascii()):
+        return value
+    if type(value) is dict:
+        return {str(as_plain(name)): as_plain(inner) for name, inner in value.items()}
+    if type(value) is datetime:
+        return value.isoformat()
     if isinstance(value, Enum):
         return as_plain(value.value)
     if isinstance(value, str):
         # A str may contain lone surrogates, which UTF-8 cannot encode.
         return str(value).encode("utf-8", "replace").decode()
-    if value is None or isinstance(value, bool):
+    if isinstance(value, bool):
         return value
     if isinstance(value, int):
         # Python raises an error when converting larger integers to decimal.
@@ -61,7 +69,7 @@ def _as_plain_object(value: object) -> Any:
     if isinstance(value, Mapping):
         return {str(as_plain(name)): as_plain(inner) for name, inner in value.items()}
     if is_dataclass(value) and not isinstance(value, type):
-        plain = {one.name: as_plain(getattr(value, one.name)) for one in fields(value)}
+        plain = {name: as_plain(getattr(value, name)) for name, _ in fields_of(type(value))}
         # Attributes that are expensive to compute are not fields.
         lazy = getattr(type(value), "_lazy_fields", None)
         return plain if lazy is None else {**plain, **as_plain(lazy(value))}

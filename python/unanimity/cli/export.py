@@ -6,7 +6,6 @@ coordination is printed once, even if others change while the pages are being re
 
 from __future__ import annotations
 
-import asyncio
 import csv
 import sys
 from argparse import Namespace
@@ -17,8 +16,7 @@ from .._observe.history.export import PAGE, csv_rows, pages
 from .._observe.history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
-from .._workflows.client.run_description import describe_with
-from .._workflows.older.legacy_runs import history_of
+from .._workflows.client.run_description import read_history
 from .._workflows.replay.inline_step_fingerprints import without_fingerprint
 from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list
@@ -67,7 +65,7 @@ def _exported(reader: Reader, record: CoordinationRecord, *, is_short: bool) -> 
     if record._run is None:
         return shown
     id = record.coordination_id
-    history = asyncio.run(history_of(describe_with(reader), id, reader.read_run(id)))
+    history = read_history(reader, id)
     steps = [_step_of(call, id) for call in history.calls()]
     found = (history.message(message_id) for message_id, *_ in history.messages())
     messages = [

@@ -474,6 +474,15 @@ def describe_with(reader: HistoryReader) -> Describe:
     return describe
 
 
+def read_history(reader: HistoryReader, run_id: str) -> RunHistory:
+    """Read the history of a run through a blocking reader."""
+    records = reader.read_run(run_id)
+    # Only the older format needs an event loop, which costs more than the read.
+    if records is not None and (history := RunHistory(records)).is_recorded:
+        return history
+    return asyncio.run(history_of(describe_with(reader), run_id, records))
+
+
 async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
     """Read the history of a run through a service."""
     return await history_of(
@@ -514,8 +523,7 @@ def read_run(
     processes: Mapping[str, str] | None = None,
 ) -> WorkflowDescription:
     """Describe a run through a blocking reader. `alive` has the live processes, if known."""
-    records = reader.read_run(run.coordination_id)
-    history = asyncio.run(history_of(describe_with(reader), run.coordination_id, records))
+    history = read_history(reader, run.coordination_id)
     roster = read_roster(reader, alive) if alive is not None and run.completed_at is None else None
     alive = {run.owner} - {NOBODY} if alive is None else alive
     found = _description(run, history, alive, roster, processes or {})
