@@ -7,11 +7,11 @@ that the service raised, or else `UnanimityError`.
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ... import _engine, _exceptions
 from ..._base.formatting import enum_value, is_blank
+from ..._base.times import fields_of
 from ..._exceptions import InvalidRequest, UnanimityError
 from ..._runtime.http_server import Request, Response
 
@@ -39,7 +39,7 @@ _READING = frozenset(
 _UNMASKED = frozenset(
     (
         *("history", "describe", "preview", "events", "stream", "list_runs", "read_run"),
-        *("drafts", "draft", "draft_diff"),
+        *("drafts", "draft", "draft_diff", "records_of"),
     )
 )
 MUTATING = frozenset(
@@ -75,7 +75,7 @@ def answer(reader: ServiceReader, request: Request) -> Response:
             )
         result = getattr(reader, method)(**arguments)
         if method == "locks":
-            result = [{**asdict(one), "lock_type": enum_value(one.lock_type)} for one in result]
+            result = [*map(_lock_row, result)]
         elif method in ("events", "stream"):
             result = [vars(event) for event in result]
         return Response(200, _engine.values_to_json({"answer": result}, "the response"), TYPE)
@@ -83,6 +83,12 @@ def answer(reader: ServiceReader, request: Request) -> Response:
         facts = {name: getattr(error, name, None) for name in ("code", "coordination_id", "store")}
         fields = {"error": type(error).__name__, "message": str(error), **facts}
         return Response(409, _engine.values_to_json(fields, "the error"), TYPE)
+
+
+def _lock_row(lock: object) -> dict[str, Any]:
+    # `asdict` would copy every value deeply, which takes longer than the rest of the call.
+    row = {name: getattr(lock, name) for name, _ in fields_of(type(lock))}
+    return {**row, "lock_type": enum_value(row["lock_type"])}
 
 
 def raise_error(text: str) -> None:

@@ -148,6 +148,14 @@ class ServiceReader:
         """Return the records of a workflow run."""
         return self._call_coordinator(Runs.read, id)
 
+    def records_of(self, ids: list[str]) -> list[str | None]:
+        """Return the records of several runs. `JournalReader` lacks this method."""
+
+        async def read(service: AuditedService) -> list[str | None]:
+            return [await Internals(service).run_records(id) for id in ids]
+
+        return self._run_on_loop(read)
+
     def read_inbox(self, id: str) -> str | None:
         """Like `read_run`, with only the messages."""
         return self._call_coordinator(Runs.read_inbox, id)

@@ -40,7 +40,7 @@ from ..._workflows.client.dispatcher_listing import (
     QueueSummary,
     ScheduleSummary,
     queues_in,
-    schedule_of,
+    schedules_of,
 )
 from ..._workflows.client.run_listing import (
     OPEN_STATES,
@@ -185,9 +185,8 @@ def find_open_work(
     add_unlisted(it for it in stalled if only_id in (None, it.coordination_id))
     if only is None and (owners or stuck):
         rows = _rows(reader, SCHEDULE_WORKFLOW)
-        schedules = [
-            (it, found) for it in rows if (found := schedule_of(reader.read_run(it["id"])))
-        ]
+        read = zip(rows, schedules_of(reader, rows), strict=True)
+        schedules = [(row, found) for row, found in read if found]
         blocked = list(_blocked_schedules(reader, schedules, stuck))
         if owners and roster.served is not None:
             stuck += _overdue_schedules(schedules, roster, after_seconds)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..._base.batches import batches
 from ..._base.module_names import keep_module_name
 from ..._base.times import utc_time
 from ..._coordination.internals import Internals
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from ..._observe.history.reader import HistoryReader
     from ..worker.service_workflows import Workflows
 
+_SCHEDULES_PER_READ = 100
 STALL_CHECK_SECONDS = 600.0
 
 
@@ -281,7 +284,17 @@ def _sorted_schedules(found: Iterable[ScheduleSummary | None]) -> ScheduleList:
 
 def schedules_in(reader: HistoryReader, rows: Iterable[Mapping[str, Any]]) -> ScheduleList:
     """Read the schedules that have these rows, except deleted ones, and sort them by id."""
-    return _sorted_schedules(schedule_of(reader.read_run(row["id"])) for row in rows)
+    return _sorted_schedules(schedules_of(reader, rows))
+
+
+def schedules_of(
+    reader: HistoryReader, rows: Iterable[Mapping[str, Any]]
+) -> Iterator[ScheduleSummary | None]:
+    """Read the schedule of each row, or None for a deleted one."""
+    # A call to a service costs more than the read, so a service reads many at a time.
+    read = getattr(reader, "records_of", None) or partial(map, reader.read_run)
+    for ids in batches([row["id"] for row in rows], _SCHEDULES_PER_READ):
+        yield from map(schedule_of, read(ids))
 
 
 def find_queues(reader: HistoryReader) -> QueueList:
