@@ -6,7 +6,8 @@ queue builds up; every timestamp is a timezone-aware UTC datetime.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from datetime import datetime, timezone
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, cast
@@ -112,21 +113,28 @@ class EventStreams(ServiceInspection):
         Events from this process arrive immediately, and events from other processes within a tenth
         of a second.
         """
+        async with aclosing(self._event_pages(from_position, stream_id)) as pages:
+            async for events in pages:
+                for event in events:
+                    yield event
+
+    async def _event_pages(
+        self, from_position: int, stream_id: str | None
+    ) -> AsyncGenerator[list[Event], None]:
         position = _checked_count(from_position, "from_position")
         page = _EVENTS_PER_PAGE, _LONG_POLL_SECONDS
         if stream_id is not None:
             checked_text(stream_id, "stream_id")
             version = await self._first_version_after(stream_id, position)
             while True:
-                for event in await self._read_events(
-                    Streams.next_events_of, stream_id, version, *page
-                ):
-                    version = event.version + 1
-                    yield event
+                events = await self._read_events(Streams.next_events_of, stream_id, version, *page)
+                if events:
+                    version = events[-1].version + 1
+                    yield events
         while True:
-            for event in await self._read_events(Streams.next_events, position, *page):
-                position = event.global_position
-                yield event
+            if events := await self._read_events(Streams.next_events, position, *page):
+                position = events[-1].global_position
+                yield events
 
     async def _first_version_after(self, stream_id: str, position: int) -> int:
         """Find the first version of a stream that comes after a global position.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from inspect import isawaitable
 from threading import current_thread
@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
 
     from .._coordination.protocols import AlertSender, EventPublisher, MetricsRecorder
+    from .._types import Event
     from .._workflows.client.start_signatures import BlockingStartWorkflow
     from .._workflows.declarations.decorators import WorkflowFunction
     from .django import DjangoBlock
@@ -827,7 +828,27 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
 
     read_stream = blocking(_CoordinationService.read_stream)
     stream_version = blocking(_CoordinationService.stream_version)
-    subscribe_events = iterating(_CoordinationService.subscribe_events)
+    _each_event = iterating(_CoordinationService.subscribe_events)
+
+    @wraps(_CoordinationService.subscribe_events)
+    def subscribe_events(
+        self, from_position: int = 0, stream_id: str | None = None
+    ) -> Iterator[Event]:
+        # A call to the event loop costs ten times as much as an event, so take a page per call.
+        method = getattr(self._async.subscribe_events, "__func__", None)
+        if method is not _CoordinationService.subscribe_events:
+            # The application has overridden it.
+            yield from self._each_event(from_position, stream_id)
+            return
+        # If this iterator is dropped, the event loop's async generator hook closes that one.
+        pages = self._async._event_pages(from_position, stream_id)
+
+        async def next_page() -> Any:
+            return await anext(pages)
+
+        while True:
+            yield from self._wait_for("subscribe_events", next_page)
+
     save_snapshot = blocking(_CoordinationService.save_snapshot)
     load_snapshot = blocking(_CoordinationService.load_snapshot)
     projections = blocking(_CoordinationService.projections)

@@ -47,6 +47,8 @@ def _is_false(answer: Any) -> bool:
 
 def states_failure(answer: Any) -> bool:
     """Whether the return value of a step says that it has failed, or shows that it has not run."""
+    if answer is None:
+        return False
     return isinstance(answer, BaseException) or iscoroutine(answer) or _has_failure_status(answer)
 
 
