@@ -542,7 +542,7 @@ _OPERATIONS = (
 _STEPS = (
     _ID,
     _attribute_column("operation_id", "text"),
-    Column("store", "text", lambda row: _store(row[0], row[1].operation_id)),
+    Column("store", "text", lambda row: _text(row[2].get(row[1].operation_id))),
     _attribute_column("state", "text"),
     _attribute_column("attempts", "whole"),
     _attribute_column("compensation_attempts", "whole"),
@@ -563,19 +563,21 @@ _KINDS: dict[str, tuple[Sequence[Column], Callable[[CoordinationRecord], Iterabl
 
 def frame_of(
     records: Sequence[CoordinationRecord], rows: str
-) -> tuple[Sequence[Column], Sequence[tuple[CoordinationRecord, Any]]]:
-    """Return the columns, and one row per coordination, store, operation or step."""
+) -> tuple[Sequence[Column], Sequence[tuple[CoordinationRecord, Any, dict[Any, Any]]]]:
+    """Return the columns, and one row per coordination, store, operation or step.
+
+    The row of a step also has the stores of its coordination, by operation id.
+    """
     if rows not in _KINDS:
         raise InvalidRequest(f"rows must be one of {', '.join(_KINDS)}, got {rows!r}")
     columns, parts = _KINDS[rows]
-    return columns, [(record, part) for record in records for part in parts(record)]
+    stores = ((it, _stores_of(it) if rows == "steps" else {}) for it in records)
+    return columns, [(record, part, known) for record, known in stores for part in parts(record)]
 
 
 def _text(value: object) -> str | None:
     return None if value is None else str(value)
 
 
-def _store(record: CoordinationRecord, operation_id: str) -> str | None:
-    found = (one for one in record.operations if one.get("operation_id") == operation_id)
-    store = next(found, {}).get("store")
-    return None if store is None else str(store)
+def _stores_of(record: CoordinationRecord) -> dict[Any, Any]:
+    return {it.get("operation_id"): it.get("store") for it in reversed(record.operations)}
