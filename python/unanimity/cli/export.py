@@ -1,6 +1,6 @@
 """`unanimity export`: print the history as JSON lines, CSV or one JSON document, newest first.
 
-The output is streamed, so only one coordination is in memory at a time. Invariant: each
+The output is streamed, so only one large coordination is in memory at a time. Invariant: each
 coordination is printed once, even if others change while the pages are being read.
 """
 
@@ -49,7 +49,7 @@ def export_verb(arguments: Namespace) -> int:
             return 0
         records = (
             _exported(reader, record, is_short=arguments.short)
-            for record in whole_records(reader, outlines)
+            for record in whole_records(reader, outlines, arguments.journal)
         )
         if arguments.json:
             print_json_list(records)

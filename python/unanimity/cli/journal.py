@@ -10,6 +10,7 @@ from argparse import Namespace
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,8 @@ from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._operate.control.deployment import Deployment, Reader
+
+_SMALL_PER_READ = 100
 
 
 @contextmanager
@@ -178,7 +181,7 @@ def list_verb(arguments: Namespace) -> int:
         if arguments.json:
             if len(rows) > limit:
                 warn(f"showing the latest {limit}; raise --limit to see more")
-            records = map(masked_record, whole_records(reader, rows[:limit]))
+            records = map(masked_record, whole_records(reader, rows[:limit], arguments.journal))
             print_json_list(map(short_record, records) if arguments.short else records)
             return 0
         stores = stores_held_up(reader, arguments.journal)
@@ -203,14 +206,28 @@ def pairs_of(option: str, given: list[str] | None) -> dict[str, str]:
 
 
 def whole_records(
-    reader: Reader, outlines: Iterable[dict[str, Any]], *, is_short: bool = False
+    reader: Reader, outlines: Iterable[dict[str, Any]], journal: str
 ) -> Iterator[CoordinationRecord]:
-    """Load the full record of one coordination at a time, because values may be large."""
-    for outline in outlines:
-        # None if it has been removed in the meantime.
-        if (row := _stored_row(reader, outline)) is not None:
-            record = CoordinationRecord.from_engine(row)
-            yield short_record(record) if is_short else record
+    """Load the full records. Those that may be large are loaded one at a time."""
+    outlines = iter(outlines)
+    while some := list(islice(outlines, _SMALL_PER_READ)):
+        # Only PostgreSQL can skip large rows, and only there does each read cost a round trip.
+        small = _small_rows(reader, some) if is_postgres_journal(journal) else {}
+        for outline in some:
+            key = outline["coordination_id"], outline["created_at"]
+            # None if it has been removed in the meantime.
+            if (row := small.get(key) or _stored_row(reader, outline)) is not None:
+                yield CoordinationRecord.from_engine(row)
+
+
+def _small_rows(reader: Reader, outlines: list[dict[str, Any]]) -> dict[object, dict[str, Any]]:
+    """Read small coordinations from the period of these outlines, by id and start."""
+    period = {"since": outlines[-1]["created_at"], "until": outlines[0]["created_at"]}
+    chosen = history_filter(None, None, None, None, len(outlines))
+    rows = reader.history({**chosen, **period, "only_small": True})
+    # Only `describe` adds the progress of its steps to a choreographed saga.
+    whole = (it for it in rows if it["coordination_type"] != "saga_choreography")
+    return {(it["coordination_id"], it["created_at"]): it for it in whole}
 
 
 def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import json
+import secrets
 import subprocess
 import sys
 from collections import Counter, OrderedDict
@@ -13,12 +14,22 @@ from datetime import datetime, timezone
 
 import pytest
 
-from unanimity import CoordinationService, Inspector, MemoryStore, Saga, durable, sync
+from servers.journal_databases import journal_dsn
+from unanimity import (
+    CoordinationService,
+    Inspector,
+    MemoryStore,
+    Saga,
+    TransactionAborted,
+    durable,
+    sync,
+)
 from unanimity._observe.history.records import frame_of
 from unanimity._operate.control import api
 from unanimity._operate.control.client import ServiceClient
 from unanimity._runtime.blocking import Blocking
 from unanimity._views.data import as_plain
+from unanimity.cli import journal as commands
 from unanimity.cli import main
 
 IMPORTS = """
@@ -106,6 +117,35 @@ def test_an_export_starts_no_event_loop_for_a_run(journal, monkeypatch, capsys):
     assert main(["export", "--journal", journal]) == 0
     [line] = capsys.readouterr().out.splitlines()
     assert [it["name"] for it in json.loads(line)["workflow"]["steps"]] == ["double"]
+
+
+@pytest.mark.parametrize("command", ["export", "list --json", "export --state aborted"])
+def test_small_records_in_postgres_are_read_together(postgres, monkeypatch, capsys, command):
+    journal, stores = journal_dsn(postgres), {"a": sync.MemoryStore(), "audit": Audit()}
+    with sync.CoordinationService(stores, journal=journal, workflows=[doubled]) as service:
+        with pytest.raises(TransactionAborted), service.transaction("aborted") as tx:
+            tx.on("a").check("missing", exists=True)
+        for kind in ("two_phase_commit", "saga_orchestration", "saga_choreography"):
+            undo = {"compensation": None} if "saga" in kind else {}
+            with service.transaction(kind, coordination_type=kind, metadata={"user": 7}) as tx:
+                tx.add("a", "put", key="k", value={"n": 1.5}, **undo)
+        with service.transaction("event", coordination_type="event_sourcing") as tx:
+            tx.add("audit", "counted", stream="ada", data={"n": 1})
+        with service.transaction("large") as tx:
+            tx.on("a").put("k", secrets.token_hex(100_000))
+        service.start_workflow(doubled, id="run").result()
+    alone, read = [], commands._stored_row
+    monkeypatch.setattr(
+        commands, "_stored_row", lambda *it: alone.append(it[1]["coordination_id"]) or read(*it)
+    )
+    assert main([*command.split(), "--journal", journal]) == 0
+    printed = capsys.readouterr().out
+    assert "aborted" in printed
+    assert all(it == "large" or it.startswith("saga_choreography") for it in alone)
+    assert ("large" in alone) == ("--state" not in command)
+    monkeypatch.setattr(commands, "_small_rows", lambda *_: {})
+    assert main([*command.split(), "--journal", journal]) == 0
+    assert capsys.readouterr().out == printed
 
 
 def test_subclasses_of_the_common_types_become_plain_too():

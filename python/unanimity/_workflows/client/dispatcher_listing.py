@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -333,8 +334,16 @@ async def list_queues(service: ServiceCore) -> QueueList:
 
 async def list_schedules(service: ServiceCore) -> ScheduleList:
     """List the schedules, sorted by id."""
-    rows = await _rows(service, SCHEDULE_WORKFLOW)
-    return _sorted_schedules([await read_schedule(service, row["id"]) for row in rows])
+    ids = [row["id"] for row in await _rows(service, SCHEDULE_WORKFLOW)]
+    found: list[ScheduleSummary | None] = []
+    for some in batches(ids, _SCHEDULES_PER_READ):
+        found += map(schedule_of, await records_in(service, some))
+    return _sorted_schedules(found)
+
+
+async def records_in(service: ServiceCore, ids: list[str]) -> list[str | None]:
+    """Read the records of several runs concurrently, so that they share round trips."""
+    return await asyncio.gather(*map(Internals(service).run_records, ids))
 
 
 async def wake_for_test(workflows: Workflows) -> None:
