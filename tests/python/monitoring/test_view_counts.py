@@ -103,6 +103,14 @@ async def test_an_inspector_reads_many_schedules_in_one_call(journal, monkeypatc
         assert calls["records_of"] == 4
 
 
+async def test_an_overview_repeats_no_listing_of_runs(journal, monkeypatch):
+    filters, read = [], ServiceClient.list_runs
+    monkeypatch.setattr(ServiceClient, "list_runs", lambda it, f: filters.append(f) or read(it, f))
+    async with CoordinationService({}, journal=journal):
+        await Inspector(journal).overview()
+    assert len(filters) == len(set(map(repr, filters))) > 0
+
+
 async def test_an_inspector_gets_every_field_of_a_lock(journal):
     async with CoordinationService({}, journal=journal) as service, service.lock("job"):
         [outside], [own] = await Inspector(journal).locks(), await service.locks()

@@ -39,7 +39,8 @@ class DeploymentOverview(Overview):
         status, problems = reading.status, reading.problems()
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
-        work = reading.open_work()
+        queues = find_queues(reader)
+        work = reading.open_work(queues=queues)
         super().__init__(
             {**status, "states": without_runs(status["states"], self.runs)},
             [record.coordination_id for record in work.open],
@@ -49,7 +50,7 @@ class DeploymentOverview(Overview):
         self.read_at = datetime.now(timezone.utc)
         self.processes = reading.service_processes()
         self.stuck = StuckWork(work.stuck)
-        self.queues = find_queues(reader)
+        self.queues = queues
         self.unknown: dict[str, str] = {}
         self.cluster = self._attempt("cluster", lambda: cluster_of(reading, is_configured))
         self.locks = None
