@@ -250,8 +250,9 @@ class Bench:
         if command:
             await self.command(feature, command.split(), query, work=work)
         if page:
-            self._console = self._console or await to_thread(self._open_console)
-            await timed(partial(to_thread, self._console, page), interface="console")
+            get: Callable[[str], None] = self._console or await to_thread(self._open_console)
+            self._console = get
+            await timed(partial(to_thread, get, page), interface="console")
 
     async def command(
         self,

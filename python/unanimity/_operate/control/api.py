@@ -85,9 +85,9 @@ def answer(reader: ServiceReader, request: Request) -> Response:
         return Response(409, _engine.values_to_json(fields, "the error"), TYPE)
 
 
-def _lock_row(lock: object) -> dict[str, Any]:
+def _lock_row(lock: Any) -> dict[str, Any]:
     # `asdict` would copy every value deeply, which takes longer than the rest of the call.
-    row = {name: getattr(lock, name) for name, _ in fields_of(type(lock))}
+    row = {name: getattr(lock, name) for name, _ in fields_of(lock.__class__)}
     return {**row, "lock_type": enum_value(row["lock_type"])}
 
 
