@@ -18,13 +18,13 @@ mod fencing;
 mod fencing_stopped;
 mod journal_duties;
 mod late_answers;
+#[cfg(feature = "zookeeper")]
+mod locks_kept;
 mod locks_postgres;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper_faults;
-#[cfg(feature = "zookeeper")]
-mod locks_zookeeper_kept;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper_queue;
 #[cfg(feature = "zookeeper")]

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::locks::zookeeper::{ZooKeeperLockManager, ZooKeeperOptions};
 use unanimity::locks::{
@@ -16,8 +16,8 @@ use unanimity::locks::{
 pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 /// A manager with a listener, on its own runtime.
-pub(crate) struct Caller {
-    pub(crate) manager: ZooKeeperLockManager,
+pub(crate) struct Caller<M = ZooKeeperLockManager> {
+    pub(crate) manager: M,
     pub(crate) listener: Arc<Listener>,
     // Dropped last, because the manager's tasks run on it.
     _runtime: Runtime,
@@ -86,12 +86,7 @@ impl<T> Pending<T> {
 
 impl Caller {
     pub(crate) fn new(options: ZooKeeperOptions) -> Self {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(2).enable_all().build().unwrap();
-        let manager = ZooKeeperLockManager::new(options, runtime.handle().clone()).unwrap();
-        let listener = Arc::new(Listener::default());
-        manager.listen(listener.clone());
-        Self { manager, listener, _runtime: runtime }
+        Self::of(|handle| ZooKeeperLockManager::new(options, handle).unwrap())
     }
 
     /// A manager on this server.
@@ -103,6 +98,17 @@ impl Caller {
     pub(crate) fn with_short_session(address: &str) -> Self {
         let session_timeout = Duration::from_secs(2);
         Self::new(ZooKeeperOptions { session_timeout, ..ZooKeeperOptions::new(address) })
+    }
+}
+
+impl<M: LockManager> Caller<M> {
+    pub(crate) fn of(create: impl FnOnce(Handle) -> M) -> Self {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+        let manager = create(runtime.handle().clone());
+        let listener = Arc::new(Listener::default());
+        manager.listen(listener.clone());
+        Self { manager, listener, _runtime: runtime }
     }
 
     pub(crate) fn begin(&self, request: LockRequest) -> Pending<Result<Grant, LockError>> {

@@ -61,6 +61,31 @@ async def test_services_work_despite_the_defaults_and_leave_nothing_in_a_session
             await until(lambda: postgres.query(database, ahead) == [["2"]])
 
 
+async def test_two_services_take_turns_on_a_key_that_they_keep(postgres):
+    class Exclusive(MemoryStore):
+        async def prepare_transaction(self, request):
+            events.append("prepare")
+            return await super().prepare_transaction(request)
+
+        async def commit_transaction(self, id):
+            events.append("commit")
+            return await super().commit_transaction(id)
+
+    async def write(service):
+        for number in range(10):
+            async with service.transaction() as tx:
+                tx.on("cache").put("key", number)
+
+    database, events = journal_database(postgres), []
+    with PgBouncer(postgres.port, 4, settings=ROUND_ROBIN) as pooler:
+        dsn = pooler.dsn(database)
+        one, other = (CoordinationService({"cache": Exclusive()}, journal=dsn) for _ in range(2))
+        async with one, other:
+            await asyncio.gather(*(write(it) for it in (one, other) * 3))
+    assert events == ["prepare", "commit"] * 60
+    assert postgres.query(database, "SELECT count(*) FROM distributed_locks") == [["0"]]
+
+
 @pytest.mark.parametrize("mode", ["transaction", "session"])
 async def test_large_values_are_compressed_with_lz4(postgres, mode):
     if not postgres.query("postgres", "SELECT 1 FROM pg_settings WHERE 'lz4' = ANY (enumvals)"):

@@ -33,7 +33,6 @@ STORES = ["facts", "index"]
 # PostgreSQL: one statement to acquire, and one to release. ZooKeeper: also a read that is sent with
 # the write.
 LOCK_REQUESTS = {"postgres": 2, "zookeeper": 3}
-PICKS = {"postgres": median_low, "zookeeper": min}
 
 
 @pytest.fixture
@@ -109,7 +108,7 @@ async def test_free_keys_are_locked_and_released_together(manager, deployment):
 
     async with deployment(manager) as it:
         for kind, its_keys in ((CoordinationType.TWO_PHASE_COMMIT, keys), (SAGA, keys[:2])):
-            pick = median_low if kind is SAGA else PICKS[manager]
+            pick = median_low if kind is SAGA else min
             [cost] = await cost_of(
                 partial(commit, it.service, its_keys, kind), it.server, pick=pick
             )
@@ -139,8 +138,8 @@ async def test_a_conflict_costs_other_keys_nothing(manager, deployment):
             waiting = empty.run(asyncio.ensure_future, commit(it.service, ["hot"]))
             await until(is_waiting)
         await waiting
-        work, pick = partial(commit, it.service, ["a", "b", "c"]), PICKS[manager]
-        [cost] = await cost_of(work, it.server, times=10, pick=pick)
+        work = partial(commit, it.service, ["a", "b", "c"])
+        [cost] = await cost_of(work, it.server, times=10, pick=min)
         return cost.statements
 
     async def is_waiting():

@@ -26,6 +26,11 @@ pub trait SingleLocks: Send + Sync + 'static {
     /// See [`super::LockManager::acquire`].
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId;
 
+    /// Like [`Self::acquire_one`], out of the lock order, so it must not wait for any reason.
+    fn attempt_one(&self, request: LockRequest, reply: LockReply<Grant>) {
+        self.acquire_one(request, reply);
+    }
+
     /// See [`super::LockManager::release`].
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>);
 
@@ -36,6 +41,9 @@ pub trait SingleLocks: Send + Sync + 'static {
     fn has_lost(&self, _lock_id: &LockId) -> bool {
         false
     }
+
+    /// Called before a request for several locks gets an error.
+    fn has_failed(&self, _requests: &[LockRequest]) {}
 
     /// How many of these requests, from the first, are worth attempting together.
     fn count_for_attempt(&self, _requests: &mut dyn Iterator<Item = &LockRequest>) -> usize {
@@ -68,6 +76,19 @@ impl AcquireMany {
         requests: Vec<LockRequest>,
         reply: LockReply<Vec<Grant>>,
     ) -> WaitId {
+        let deferred = self.defer(manager, requests, reply);
+        let wait = deferred.wait();
+        deferred.resume(Vec::new());
+        wait
+    }
+
+    /// Like [`Self::acquire`], but nothing is requested yet. Ids increase, and the timeout begins.
+    pub fn defer(
+        &self,
+        manager: Arc<dyn SingleLocks>,
+        requests: Vec<LockRequest>,
+        reply: LockReply<Vec<Grant>>,
+    ) -> Deferred {
         let wait = WaitId(MANY | self.last_id.fetch_add(1, Ordering::Relaxed));
         let order = lock_order(&requests);
         let state = AcquisitionState {
@@ -83,8 +104,7 @@ impl AcquireMany {
         let acquisition =
             Arc::new(Acquisition { wait, manager, pending, started, requests, order, state });
         lock(&self.pending).insert(wait, acquisition.clone());
-        acquisition.advance();
-        wait
+        Deferred(acquisition)
     }
 
     /// Cancels a request. Returns false if the wait id belongs to the underlying manager.
@@ -94,6 +114,29 @@ impl AcquireMany {
             acquisition.cancel();
         }
         wait.0 & MANY != 0
+    }
+}
+
+/// A request that has not asked for its locks. It gets no reply until it is resumed, even if it is
+/// cancelled.
+#[must_use]
+pub struct Deferred(Arc<Acquisition>);
+
+impl Deferred {
+    /// The id that cancels it.
+    pub fn wait(&self) -> WaitId {
+        self.0.wait
+    }
+
+    /// Its requests.
+    pub fn requests(&self) -> &[LockRequest] {
+        &self.0.requests
+    }
+
+    /// Continues with these locks, which are the first of the lock order.
+    pub fn resume(self, grants: Vec<Grant>) {
+        lock(&self.0.state).grants.extend(grants);
+        self.0.advance();
     }
 }
 
@@ -208,7 +251,7 @@ impl Acquisition {
                 let request = LockRequest { timeout: Some(Duration::ZERO), ..request };
                 let this = self.clone();
                 let reply = Reply::new(move |answer| this.attempted(place, answer));
-                self.manager.acquire_one(request, reply);
+                self.manager.attempt_one(request, reply);
             }
         });
     }
@@ -309,6 +352,9 @@ impl Acquisition {
         };
         drop(state);
         lock(&self.pending).remove(&self.wait);
+        if answer.is_err() {
+            self.manager.has_failed(&self.requests);
+        }
         if let Some(reply) = reply {
             reply.send(answer);
         }

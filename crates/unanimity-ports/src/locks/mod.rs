@@ -50,6 +50,8 @@ pub mod downgrade;
 #[doc(hidden)]
 pub mod heartbeat;
 #[doc(hidden)]
+pub mod kept;
+#[doc(hidden)]
 pub mod pace;
 #[doc(hidden)]
 pub mod shutdown;

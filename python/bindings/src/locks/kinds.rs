@@ -104,6 +104,7 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
                 detection_interval: detection(py, given.detection_interval)?,
                 detects: given.detection_interval.is_some(),
                 connections: given.connections,
+                ..PostgresLockOptions::default()
             };
             let manager = PostgresLockManager::new(&given.dsn, options, runtime::handle(None)?);
             let manager = manager.map_err(|error| errors::config(py, error))?;

@@ -91,6 +91,14 @@ impl<R, G: AsRef<[Grant]>, D: Clone> LockClient<R, G, D> {
 }
 
 impl<R, G, D> LockClient<R, G, D> {
+    /// Lists a loan of a kept lock, which has no lease. `data` gets an id that no wait will have.
+    pub fn borrowed(&mut self, grant: &Grant, request: LockRequest, data: fn(WaitId) -> D) {
+        let (standing, data) = (Standing::Held, data(self.next_wait));
+        self.next_wait.0 += 1;
+        let (lease_until, is_suspended, was_kept) = (None, false, false);
+        self.hold(grant, Held { request, standing, data, lease_until, is_suspended, was_kept });
+    }
+
     fn hold(&mut self, grant: &Grant, mut held: Held<D>) {
         // A custom lock manager may use an id again.
         self.take_held(&grant.lock_id);

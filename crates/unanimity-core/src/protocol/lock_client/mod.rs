@@ -178,6 +178,11 @@ impl<R, G, D> LockClient<R, G, D> {
         self.session.is_some_and(|session| now < session.until)
     }
 
+    /// Whether there is a session, and its locks are neither suspended nor lost.
+    pub fn is_session_healthy(&self, now: Timestamp) -> bool {
+        self.session.is_some_and(|session| now < session.suspend_at.min(session.until))
+    }
+
     /// Handles the deadlines that are due, and returns the next one.
     pub fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         let lease = self.expire_leases(now);

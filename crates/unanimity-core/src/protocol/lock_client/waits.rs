@@ -66,6 +66,8 @@ pub struct Wait<R> {
     /// Whether an earlier attempt may have reached the server.
     pub is_resent: bool,
     pub(super) reply: Option<R>,
+    /// The timeout that [`LockClient::prolong`] gives it.
+    longer_timeout: Option<Duration>,
     /// Whether it has ever waited in the server's queue. If so, it survives a server outage.
     has_waited: bool,
     began: Timestamp,
@@ -121,6 +123,7 @@ impl<R, G, D> LockClient<R, G, D> {
             end_reason: None,
             is_resent: false,
             reply: Some(reply),
+            longer_timeout: None,
             has_waited: false,
             began: now,
             reply_deadline: None,
@@ -166,6 +169,27 @@ impl<R, G, D> LockClient<R, G, D> {
             let resource = self.waits[&id].request.resource.clone();
             self.effects.push(Effect::Send(resource, Command::Acquire(id)));
         }
+    }
+
+    /// Lets [`Self::prolong`] raise the timeout of a request to this one.
+    pub fn allow_timeout(&mut self, id: WaitId, timeout: Duration) {
+        if let Some(wait) = self.waits.get_mut(&id) {
+            wait.longer_timeout = Some(timeout);
+        }
+    }
+
+    /// Resends a request that has timed out at the server, if it is allowed more time. Otherwise
+    /// returns false.
+    pub fn prolong(&mut self, now: Timestamp, id: WaitId) -> bool {
+        let Some(wait) = self.waits.get_mut(&id) else { return false };
+        let longer = wait.longer_timeout.take().filter(|it| now < wait.began + *it);
+        if longer.is_none() || !matches!(wait.end_reason, None | Some(EndReason::Timeout)) {
+            return false;
+        }
+        (wait.request.timeout, wait.end_reason, wait.reply_deadline) = (longer, None, None);
+        self.resend(id);
+        self.schedule_wait(id);
+        true
     }
 
     /// Starts ending a wait. One whose response is in flight is cancelled after that response.

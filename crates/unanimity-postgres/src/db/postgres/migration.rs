@@ -188,7 +188,8 @@ pub static LOCKS: Schema = Schema {
     version_table: "unanimity_schema",
     steps: &[concat!(
         include_str!("../migrations/postgres/0001_locks.sql"),
-        include_str!("../migrations/postgres/added_functions.sql")
+        include_str!("../migrations/postgres/added_functions.sql"),
+        include_str!("../migrations/postgres/added_kept_locks.sql")
     )],
     accepted: 1,
     additions: &[LOCK_FUNCTIONS],
@@ -200,8 +201,11 @@ const LOCK_FUNCTIONS: Addition = Addition {
     // The number is the revision of `added_functions.sql`.
     is_applied: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
-         AND substring(prosrc FROM '[0-9]+')::int >= 10)",
-    sql: include_str!("../migrations/postgres/added_functions.sql"),
+         AND substring(prosrc FROM '[0-9]+')::int >= 11)",
+    sql: concat!(
+        include_str!("../migrations/postgres/added_functions.sql"),
+        include_str!("../migrations/postgres/added_kept_locks.sql")
+    ),
 };
 
 /// The event bus tables.

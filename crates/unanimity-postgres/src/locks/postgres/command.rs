@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
 
+use super::kept::jobs::{Job, Task};
 use super::shared::State;
 use crate::locks::{
     LockError, LockId, LockInfo, LockReply, LockRequest, Owner, RequesterId, ResourceId,
@@ -30,7 +31,19 @@ pub(super) enum Command {
     Cancel(WaitId),
     Release(Release),
     Confirm(Confirmation),
+    Keep(Job),
     Query(Query),
+}
+
+/// The parts of a batch, in the order in which the server runs them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    Name,
+    Release,
+    Take,
+    Check,
+    /// The commands that are not jobs for kept locks.
+    Ordinary,
 }
 
 /// Asks whether locks are still held, in the statement that grants a requester's other locks.
@@ -101,15 +114,25 @@ impl Command {
         Self::Query(Query { kind, began: Instant::now() })
     }
 
+    pub(super) fn phase(&self) -> Phase {
+        let Self::Keep(job) = self else { return Phase::Ordinary };
+        match job.task {
+            Task::Name(_) => Phase::Name,
+            Task::Leave(..) | Task::Release(_) => Phase::Release,
+            Task::Take(..) => Phase::Take,
+            Task::Check(_) | Task::Reserve(_) => Phase::Check,
+        }
+    }
+
     pub(super) fn is_read_only(&self) -> bool {
         matches!(self, Self::Query(Query { kind: QueryKind::Status(..) | QueryKind::Graph(_), .. }))
     }
 
     /// When the command was queued. `None` for requests and cancellations, which have separate
-    /// timeouts.
+    /// timeouts, and for jobs, which have none.
     pub(super) fn began(&self) -> Option<Instant> {
         match self {
-            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) => None,
+            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) | Self::Keep(_) => None,
             Self::Release(release) => Some(release.began),
             Self::Query(query) => Some(query.began),
         }
@@ -117,7 +140,7 @@ impl Command {
 
     pub(super) fn fail(self, error: LockError) {
         match self {
-            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) => {}
+            Self::Acquire(_) | Self::Cancel(_) | Self::Confirm(_) | Self::Keep(_) => {}
             Self::Release(release) => {
                 if let Some(reply) = release.reply {
                     reply.send(Err(error));
@@ -175,8 +198,8 @@ impl Batch {
                 Command::Confirm(confirmation) => {
                     batch.add_confirmation(confirmation, state, instance);
                 }
-                // Workers send queries separately.
-                Command::Query(_) => {}
+                // Workers send jobs and queries separately.
+                Command::Keep(_) | Command::Query(_) => {}
             }
         }
         batch

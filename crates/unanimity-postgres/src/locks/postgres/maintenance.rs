@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::command::{journal_tag, timestamp};
 use super::connection::{Connection, QueryError, connect};
+use super::kept::orphans;
 use super::shared::Inner;
 use super::{query, response};
 use crate::db::postgres::Demand;
@@ -33,8 +34,10 @@ const CYCLES_MAX: usize = 64;
 const OTHER_SESSIONS: &str =
     "SELECT session_id, process FROM lock_sessions WHERE machine = $1 AND session_id <> $2";
 const SWEEP: &str = "SELECT * FROM unanimity_lock_sweep($1, $2, $3)";
-const ORPHANED: &str = "SELECT DISTINCT holder_id, split_part(wait_id, '@', 2) \
-     FROM distributed_locks WHERE session_id = 0";
+const ORPHANED: &str = "SELECT holder_id, split_part(wait_id, '@', 2) \
+     FROM distributed_locks WHERE session_id = 0 \
+     UNION SELECT requester_id, split_part(wait_id, '@', 2) \
+     FROM lock_wait_queue WHERE session_id = 0";
 const REFUSE: &str = "SELECT * FROM unanimity_lock_refuse($1, $2, $3, $4)";
 const REFUSE_WAITS: &str = "SELECT * FROM unanimity_lock_refuse_waits($1, $2, $3, $4)";
 const DETECT: &str = "SELECT pg_advisory_xact_lock(hashtextextended('unanimity_lock_detect', 0))";
@@ -121,11 +124,12 @@ async fn run_due(
     if is_full || is_lease_over || is_urgent && is_due(schedule.swept, interval) {
         // The server may notice an exit later than we do, and keeps the session until then.
         let has_exited = sweep(inner, connection, session, is_full).await?;
-        let has_orphaned = notify_orphaned(inner, connection).await?;
+        let has_orphaned = notify_orphaned(inner, connection, session).await?;
         inner.has_orphaned.store(has_exited || has_orphaned, Ordering::Relaxed);
         schedule.swept = Some(Instant::now());
         schedule.swept_fully = if is_full { schedule.swept } else { schedule.swept_fully };
     }
+    orphans::report_behind(inner, connection, session).await?;
     let candidates = std::mem::take(&mut inner.state().wire.candidates);
     schedule.batch_delay = BATCH_DELAY_MAX.min(schedule.batch_delay * 2);
     if inner.options.detects {
@@ -191,9 +195,14 @@ async fn sweep(
 
 /// Notifies the engines of the coordinations in their journals that hold orphaned locks, and
 /// returns whether there are any.
-async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<bool, QueryError> {
+async fn notify_orphaned(
+    inner: &Arc<Inner>,
+    connection: &Connection,
+    session: i64,
+) -> Result<bool, QueryError> {
     let rows = connection.query(ORPHANED, &[]).await?;
-    let mut has_orphaned = false;
+    let mut has_orphaned =
+        !rows.is_empty() && orphans::replace_left(inner, connection, session).await?;
     for listener in inner.driver.listeners().iter().filter(|_| !rows.is_empty()) {
         let Some(tag) = listener.journal().map(|journal| journal_tag(&journal)) else { continue };
         let own = rows.iter().filter(|row| row.get::<_, &str>(1) == tag);

@@ -6,7 +6,7 @@
 //! connection, `response` applies the results, and `query` performs reads. `release_delay` lets a
 //! release travel with the next request. `session` receives grant notifications, and `heartbeat`
 //! keeps the session alive. `maintenance` cleans up dead sessions and detects deadlocks.
-//! `connection` opens connections.
+//! `connection` opens connections. `kept` lends kept locks to transactions.
 //!
 //! Invariants: the rows are the source of truth for lock ownership. A holder loses a lock by its
 //! own clock before another requester can be granted that lock.
@@ -17,6 +17,7 @@
 mod command;
 mod connection;
 mod heartbeat;
+mod kept;
 mod maintenance;
 mod query;
 mod queue;
@@ -37,7 +38,7 @@ pub use self::query::{LockTables, read_tables};
 
 use self::command::{Command, Confirmation, QueryKind, Renewal};
 use self::shared::Inner;
-use super::acquire_many::{AcquireMany, SingleLocks};
+use super::acquire_many::{AcquireMany, Deferred, SingleLocks};
 use super::client::{Wire, run_timer};
 use super::downgrade;
 use super::heartbeat::Heartbeats;
@@ -49,6 +50,7 @@ use super::{
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::db::postgres::Server;
+use crate::protocol::kept_locks::Periods;
 use crate::protocol::lock_client::{EndReason, Standing};
 use crate::protocol::lock_table::owners::are_rivals;
 
@@ -72,6 +74,8 @@ pub struct PostgresLockOptions {
     /// The maximum number of dedicated connections for requests and releases. They are open only
     /// under load.
     pub connections: usize,
+    /// The time limits of kept locks.
+    pub periods: Periods,
 }
 
 impl Default for PostgresLockOptions {
@@ -81,6 +85,7 @@ impl Default for PostgresLockOptions {
             detection_interval: Duration::from_secs(1),
             detects: true,
             connections: 2,
+            periods: Periods::default(),
         }
     }
 }
@@ -134,7 +139,8 @@ impl PostgresLockManager {
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
         let inner = self.inner.clone();
-        inner.step(|state| {
+        inner.step_kept(|state| {
+            inner.close_keeper(state);
             inner.is_closing.send_replace(true);
             state.client.close()
         });
@@ -156,10 +162,18 @@ impl PostgresLockManager {
         reply: LockReply<usize>,
     ) {
         let is_own = |request: &LockRequest| !are_rivals(owner, request.owner);
-        self.inner.step(|state| {
+        let (inner, mut given_up) = (&self.inner, 0);
+        let waiting = inner.state().wire.keeper.as_ref().and_then(|keeper| {
+            keeper.call_of(requester).filter(|call| is_own(&call.requests()[0])).map(Deferred::wait)
+        });
+        waiting.into_iter().for_each(|wait| self.cancel(wait));
+        inner.step_kept(|state| {
             for lock_id in state.client.locks_of(requester) {
                 if state.client.lock(&lock_id).is_some_and(|held| is_own(&held.request)) {
-                    state.client.begin_release(self.inner.now(), &lock_id, requester);
+                    match inner.give_up(state, (&lock_id, requester), true) {
+                        Some(was_held) => given_up += usize::from(was_held),
+                        None => _ = state.client.begin_release(inner.now(), &lock_id, requester),
+                    }
                 }
             }
             for wait in state.client.waits_of(requester) {
@@ -168,7 +182,18 @@ impl PostgresLockManager {
                 }
             }
         });
-        self.query(QueryKind::ReleaseAll(requester.clone(), owner, reply), None);
+        let add = move |count: Result<usize, LockError>| count.map(|count| count + given_up);
+        self.query(QueryKind::ReleaseAll(requester.clone(), owner, reply.from_answer(add)), None);
+    }
+
+    fn submit(
+        &self,
+        requests: Vec<LockRequest>,
+        terms: &Terms,
+        reply: LockReply<Vec<Grant>>,
+    ) -> WaitId {
+        self.start();
+        self.inner.submit(terms, || self.acquire_many.defer(self.inner.clone(), requests, reply))
     }
 
     fn query(&self, kind: QueryKind, resource: Option<&ResourceId>) {
@@ -203,13 +228,16 @@ async fn run_session(inner: &Arc<Inner>) {
         tasks.spawn_boxed(worker::run(inner.clone(), index));
     }
     tasks.spawn_boxed(maintenance::run(inner.clone()));
+    tasks.spawn_boxed(inner.clone().run_ticks());
     tasks.spawn_boxed(stop_when_idle(inner.clone()));
     let connection = session::run(inner).await;
     // An in-flight request must not be granted after the session ends.
-    let _ =
-        tokio::time::timeout(CLOSE_TIMEOUT, async { while tasks.join_next().await.is_some() {} })
-            .await;
+    let joining = async { while tasks.join_next().await.is_some() {} };
+    let is_aborted = tokio::time::timeout(CLOSE_TIMEOUT, joining).await.is_err();
     tasks.shutdown().await;
+    if is_aborted {
+        inner.abandon_jobs();
+    }
     inner.queue.reset();
     let Some(connection) = connection else { return };
     if inner.is_closing() {
@@ -263,20 +291,21 @@ impl LockManager for PostgresLockManager {
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
         self.start();
+        self.inner.contest(&request);
         self.inner.acquire_one(request, reply)
     }
 
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId {
-        self.start();
-        self.acquire_many.acquire(self.inner.clone(), requests, reply)
+        self.submit(requests, &Terms::default(), reply)
     }
 
     fn acquire_on_terms(
         &self,
         requests: Vec<LockRequest>,
-        Terms { under, .. }: Terms,
+        terms: Terms,
         reply: LockReply<Acquired>,
     ) -> WaitId {
+        let under = terms.under.clone();
         let is_confirmed = Arc::new(AtomicBool::new(false));
         let can_confirm = (1..=queue::CONFIRMED_MAX).contains(&under.len());
         let confirmation = requests.first().filter(|_| can_confirm).map(|first| {
@@ -291,12 +320,13 @@ impl LockManager for PostgresLockManager {
             let is_confirmed = is_confirmed.load(Ordering::Acquire) && under.iter().all(is_held);
             granted.map(|grants| Acquired { grants, is_confirmed })
         });
+        let Some((resource, confirmation)) = confirmation else {
+            return self.submit(requests, &terms, reply);
+        };
         let mut wait = AcquireMany::NO_WAIT;
         self.inner.queue.together(|| {
-            wait = self.acquire_many(requests, reply);
-            if let Some((resource, confirmation)) = confirmation {
-                self.inner.enqueue(Some(resource), Command::Confirm(confirmation), None);
-            }
+            wait = self.submit(requests, &terms, reply);
+            self.inner.enqueue(Some(resource), Command::Confirm(confirmation), None);
         });
         wait
     }
@@ -306,23 +336,21 @@ impl LockManager for PostgresLockManager {
     }
 
     fn cancel(&self, wait: WaitId) {
-        if !self.acquire_many.cancel(wait) {
+        if self.acquire_many.cancel(wait) {
+            self.inner.withdraw(wait);
+        } else {
             self.inner.cancel_one(wait);
         }
     }
 
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
         self.start();
-        self.inner.release_one(lock_id, requester, reply);
+        self.inner.release(requester, vec![(lock_id.clone(), reply)], (false, true));
     }
 
     fn release_many(&self, requester: &RequesterId, locks: Vec<(LockId, LockReply<bool>)>) {
         self.start();
-        self.inner.queue.together(|| {
-            for (lock_id, reply) in locks {
-                self.inner.release((&lock_id, requester), true, reply);
-            }
-        });
+        self.inner.release(requester, locks, (true, true));
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
@@ -335,6 +363,10 @@ impl LockManager for PostgresLockManager {
 
     fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
         self.query(QueryKind::ReleaseOrphaned(requester.clone(), owner), None);
+    }
+
+    fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {
+        self.inner.leave_behind(lock_id, requester);
     }
 
     fn find_orphaned(&self) {
@@ -350,6 +382,7 @@ impl LockManager for PostgresLockManager {
         let standing = self.inner.state().client.standing(lock_id);
         let parts = LockId::parse(lock_id.as_str()).filter(|_| standing != Some(Standing::Lost));
         let Some((resource, ..)) = parts else { return reply.send(Ok(false)) };
+        self.inner.reveal(Some(&resource));
         let renewal = Renewal { lock_id: lock_id.clone(), lease, was_held: standing.is_some() };
         self.query(QueryKind::Renew(renewal, reply), Some(&resource));
     }
@@ -361,17 +394,28 @@ impl LockManager for PostgresLockManager {
         mode: LockMode,
         reply: LockReply<Option<Grant>>,
     ) {
+        if let Some((resource, ..)) = LockId::parse(lock_id.as_str()) {
+            self.inner.reveal(Some(&resource));
+        }
         let manager = (&*self.inner, self.inner.clone() as _);
         downgrade::acquire_then_release(manager, (lock_id, requester), mode, reply);
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {
         let queue_of = resource.clone();
+        self.inner.reveal(resource.as_ref());
         self.query(QueryKind::Status(resource, reply), queue_of.as_ref());
     }
 
     fn wait_for_graph(&self, reply: LockReply<WaitForGraph>) {
+        self.inner.reveal(None);
         self.query(QueryKind::Graph(reply), None);
+    }
+
+    /// Leaves the kept locks alone.
+    fn reach(&self, _within: Duration, reply: LockReply<()>) {
+        let reached = |graph: Result<WaitForGraph, LockError>| graph.map(drop);
+        self.query(QueryKind::Graph(reply.from_answer(reached)), None);
     }
 
     fn was_denied(&self) -> bool {

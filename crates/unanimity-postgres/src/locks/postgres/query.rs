@@ -11,6 +11,7 @@ use tokio_postgres::Row;
 
 use super::command::{Query, QueryKind, Renewal, micros, timestamp};
 use super::connection::{Connection, QueryError};
+use super::kept::orphans::cancel_inherited;
 use super::shared::{Inner, State};
 use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
 use crate::locks::client::Wire;
@@ -40,17 +41,18 @@ const CLAIMS: &str = "\
      SELECT c.resource_id, c.lock_type, c.requester, c.token, c.since, \
         CASE WHEN c.until < '9999-12-31 00:00:00+00' THEN c.until END AS until, \
         c.working_since, c.is_protected, c.wait_id, \
-        (SELECT to_regprocedure('unanimity_lock_rivals(text, text)') IS NOT NULL) FROM ( \
+        (SELECT to_regprocedure('unanimity_lock_rivals(text, text)') IS NOT NULL), c.lock_id \
+        FROM ( \
         SELECT d.resource_id, d.lock_type, d.holder_id AS requester, d.fencing_token AS token, \
             d.acquired_at AS since, d.expires_at AS until, d.working_since, d.is_protected, \
-            0 AS part, d.fencing_token AS place, d.wait_id \
+            0 AS part, d.fencing_token AS place, d.wait_id, d.lock_id \
         FROM distributed_locks d WHERE d.expires_at > clock_timestamp() \
         UNION ALL SELECT q.resource_id, q.lock_type, q.requester_id, NULL, q.requested_at, \
             q.timeout_at, q.working_since, q.is_protected, \
             CASE WHEN (SELECT to_regprocedure('unanimity_lock_revision()') IS NOT NULL) \
             OR EXISTS (SELECT FROM distributed_locks o WHERE \
                 o.resource_id = q.resource_id AND o.holder_id = q.requester_id) \
-            THEN 1 ELSE 2 END, q.position_in_queue, q.wait_id \
+            THEN 1 ELSE 2 END, q.position_in_queue, q.wait_id, NULL \
         FROM lock_wait_queue q WHERE q.deadlock IS NULL \
      ) AS c WHERE ";
 
@@ -78,7 +80,7 @@ pub(super) async fn answer(
             release(inner, connection, session, (requester, *owner), RELEASE_ALL).await
         }
         QueryKind::ReleaseOrphaned(requester, owner) => {
-            release(inner, connection, session, (requester, Some(*owner)), RELEASE_ORPHANED).await
+            release_orphaned(inner, connection, session, (requester, *owner)).await
         }
         QueryKind::Renew(renewal, _) => {
             let text = format!("{RENEW} RETURNING lock_id");
@@ -114,6 +116,16 @@ pub(super) async fn answer(
         QueryKind::Graph(reply) => reply.send(Ok(wait_for(&rows))),
     }
     Ok(())
+}
+
+async fn release_orphaned(
+    inner: &Inner,
+    connection: &Connection,
+    session: i64,
+    (requester, owner): (&RequesterId, Owner),
+) -> Result<Vec<Row>, QueryError> {
+    inner.apply(&cancel_inherited(connection, session, (requester, owner)).await?, (session, None));
+    release(inner, connection, session, (requester, Some(owner)), RELEASE_ORPHANED).await
 }
 
 /// Releases a requester's locks, and returns the results that remain to be applied.
@@ -272,7 +284,7 @@ fn lock_row(row: &Row) -> Option<LockRow<'_>> {
         is_protected: row.get(7),
     };
     let info = LockInfo {
-        lock_id: token.map(|token| LockId::new(&resource, mode, token)),
+        lock_id: row.get::<_, Option<&str>>(10).map(LockId::from_text),
         resource,
         mode,
         requester,

@@ -5,13 +5,13 @@
 //! only while no other worker has a command for its resource in flight. It overtakes only commands
 //! for other resources, which are waiting for a stalled round trip.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::command::{Command, Query};
+use super::command::{Command, Phase, Query};
 use crate::base::sync::lock;
 use crate::locks::ResourceId;
 
@@ -46,7 +46,8 @@ struct Queued {
 
 #[derive(Default)]
 struct Scope {
-    resources: HashSet<ResourceId>,
+    /// Each with the phase of its last command.
+    resources: HashMap<ResourceId, Phase>,
     is_unlimited: bool,
     is_stalled: bool,
 }
@@ -145,8 +146,8 @@ impl CommandQueue {
         let mut confirmed = HashSet::new();
         while state.can_send() && commands.len() < COMMANDS_MAX {
             let Queued { resource, command, .. } = &state.queued[0];
-            let has_room = scope.resources.len() < RESOURCES_MAX
-                || resource.as_ref().is_some_and(|it| scope.resources.contains(it));
+            let last = resource.as_ref().and_then(|it| scope.resources.get(it)).copied();
+            let has_room = scope.resources.len() < RESOURCES_MAX || last.is_some();
             let fits = match command {
                 Command::Query(_) => commands.is_empty(),
                 Command::Release(release) => released.insert(release.lock_id.clone()),
@@ -155,6 +156,9 @@ impl CommandQueue {
                     commands.is_empty() || confirmed.len() <= CONFIRMED_MAX
                 }
                 Command::Acquire(_) | Command::Cancel(_) => true,
+                // Two takes in one statement would not see each other.
+                Command::Keep(_) if command.phase() == Phase::Take => last < Some(Phase::Take),
+                Command::Keep(_) => last <= Some(command.phase()),
             };
             // A repeated command has no resource. Its batch has already fitted once.
             let is_alike = commands.is_empty() || resource.is_none() == scope.is_unlimited;
@@ -163,7 +167,7 @@ impl CommandQueue {
             }
             let Queued { resource, command, .. } = state.queued.pop_front()?;
             scope.is_unlimited = resource.is_none() && !command.is_read_only();
-            scope.resources.extend(resource);
+            scope.resources.extend(resource.map(|it| (it, command.phase())));
             if let Command::Query(query) = command {
                 state.in_flight[worker] = Some(scope);
                 self.wake(&mut state);
@@ -218,7 +222,7 @@ impl QueueState {
                 is_barred |= !queued.command.is_read_only();
                 return false;
             };
-            !is_barred && stalled.iter().all(|scope| !scope.resources.contains(resource))
+            !is_barred && stalled.iter().all(|scope| !scope.resources.contains_key(resource))
         };
         let (mut free, mut behind): (VecDeque<Queued>, VecDeque<Queued>) =
             self.queued.drain(..).partition(is_free);
@@ -231,7 +235,7 @@ impl QueueState {
         let Some(first) = self.queued.front().filter(|_| self.pauses == 0) else { return false };
         self.in_flight.iter().flatten().all(|scope| {
             !scope.is_unlimited
-                && first.resource.as_ref().is_some_and(|it| !scope.resources.contains(it))
+                && first.resource.as_ref().is_some_and(|it| !scope.resources.contains_key(it))
         })
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
 use super::command::{timestamp, wait_number};
+use super::kept::are_all_kept;
 use super::shared::Inner;
 use crate::locks::client::Wire;
 use crate::locks::{Deadlock, LockError, LockId, RequesterId, ResourceId};
@@ -137,6 +138,8 @@ impl Inner {
                     Some(found) => state.client.fail(number, LockError::Deadlock(Box::new(found))),
                     None => state.client.withdrawn(self.now(), number, None),
                 },
+                _ if detail.is_some_and(are_all_kept)
+                    && state.client.prolong(self.now(), number) => {}
                 _ => state.client.withdrawn(self.now(), number, detail.map(str::to_owned)),
             }
         }

@@ -19,6 +19,7 @@ use tokio_postgres::Row;
 use super::command::{micros, timestamp, wait_number};
 use super::connection::{Connection, DENIED, QueryError, Session, connect_to_listen};
 use super::heartbeat;
+use super::kept::jobs::KEPT_TAG;
 use super::shared::{Inner, State};
 use crate::base::sync::lock;
 use crate::db::DbError;
@@ -227,6 +228,13 @@ async fn reconcile(
     let mut state = inner.state();
     let (mut locks, mut waits, mut stray) = (HashSet::new(), HashSet::new(), Vec::new());
     for row in &rows {
+        if row.get::<_, &str>(1).ends_with(KEPT_TAG) {
+            let lock_id = LockId::from_text(row.get(4));
+            if state.wire.keeper.as_ref().is_some_and(|it| it.has_given_up(session, &lock_id)) {
+                stray.push((lock_id, RequesterId::new(row.get(5))));
+            }
+            continue;
+        }
         let Some(number) = wait_number(&inner.instance, row.get(1)) else { continue };
         waits.insert(number);
         match row.get::<_, &str>(0) {
@@ -260,15 +268,18 @@ async fn reconcile(
 /// The state before the rows were read. Later changes are not compared with the rows.
 struct KnownState {
     held: HashSet<LockId>,
+    /// Those of `held` that are loans without rows.
+    unnamed: HashSet<LockId>,
     waiting: Vec<WaitId>,
     known: HashSet<WaitId>,
     next_wait: WaitId,
 }
 
 impl KnownState {
-    fn of(State { client, .. }: &State) -> Self {
+    fn of(State { client, wire, .. }: &State) -> Self {
         Self {
             held: client.locks().map(|(lock_id, _)| lock_id.clone()).collect(),
+            unnamed: wire.keeper.as_ref().map(|keeper| keeper.unnamed()).unwrap_or_default(),
             waiting: client.waits_in(Stage::Waiting),
             known: client.waits().map(|(number, _)| number).collect(),
             next_wait: client.next_wait(),
@@ -286,7 +297,7 @@ impl KnownState {
         waits: &HashSet<WaitId>,
         State { client, .. }: &mut State,
     ) {
-        for lock_id in self.held.difference(locks) {
+        for lock_id in self.held.difference(locks).filter(|id| !self.unnamed.contains(id)) {
             if client.standing(lock_id) == Some(Standing::Held) {
                 client.lose(lock_id, lease_end::GONE);
             }

@@ -15,11 +15,12 @@ use tokio::sync::{Notify, watch};
 use super::PostgresLockOptions;
 use super::command::Command;
 use super::connection::{Connection, QueryError};
+use super::kept::{Keeper, YIELD_TIME};
 use super::queue::{CommandQueue, RESOURCES_MAX};
 use super::release_delay::{GUARD_DELAY, ReleaseDelay};
 use crate::base::sync::lock;
 use crate::db::postgres::Server;
-use crate::locks::acquire_many::SingleLocks;
+use crate::locks::acquire_many::{Deferred, SingleLocks};
 use crate::locks::client::{self, Driver, NO_WAIT, Wire};
 use crate::locks::heartbeat::describe_pause;
 use crate::locks::{
@@ -54,6 +55,8 @@ pub(super) struct Inner {
     pub(super) wait_began: Notify,
     /// Wakes a session that has to poll for its grants.
     pub(super) grant_awaited: Notify,
+    /// Wakes the timer of the kept locks.
+    pub(super) has_kept: Notify,
     /// Whether the next maintenance pass must sweep everything.
     pub(super) is_sweep_requested: AtomicBool,
     /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
@@ -83,6 +86,7 @@ impl Inner {
             is_used: Notify::new(),
             wait_began: Notify::new(),
             grant_awaited: Notify::new(),
+            has_kept: Notify::new(),
             is_sweep_requested: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
             was_denied: AtomicBool::new(false),
@@ -137,6 +141,7 @@ impl Inner {
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state();
         state.client.is_idle()
+            && state.wire.keeper.as_ref().is_none_or(|keeper| keeper.machine.is_idle())
             && !self.has_orphaned.load(Ordering::Relaxed)
             && self.queue.is_empty()
     }
@@ -188,29 +193,67 @@ impl Inner {
         self.is_used.notify_one();
     }
 
-    /// Queues a release. With `may_delay`, that of a guard or of a coordination's lock may wait for
-    /// the next statement.
+    /// Releases locks of one requester together. See [`Self::give_up`] for `is_final`.
     pub(super) fn release(
         &self,
+        requester: &RequesterId,
+        locks: Vec<(LockId, LockReply<bool>)>,
+        (may_delay, is_final): (bool, bool),
+    ) {
+        let mut done = Vec::new();
+        self.step_kept(|state| {
+            self.queue.together(|| {
+                for (lock_id, reply) in locks {
+                    let lock = (&lock_id, requester);
+                    if self.is_closing() {
+                        done.push((reply, Err(LockError::Closed)));
+                    } else if let Some(was_held) = self.give_up(state, lock, is_final) {
+                        done.push((reply, Ok(was_held)));
+                    } else if let Some(reply) = self.queue_release(state, lock, may_delay, reply) {
+                        done.push((reply, Ok(false)));
+                    }
+                }
+            });
+        });
+        for (reply, result) in done {
+            reply.send(result);
+        }
+    }
+
+    /// Queues a release, or returns the reply if the lock is known not to be held. With
+    /// `may_delay`, that of a guard or of a coordination's lock may wait for the next statement.
+    fn queue_release(
+        &self,
+        state: &mut State,
         (lock_id, requester): (&LockId, &RequesterId),
         may_delay: bool,
         reply: LockReply<bool>,
-    ) {
-        if self.is_closing() {
-            return reply.send(Err(LockError::Closed));
-        }
-        let mut state = self.state();
+    ) -> Option<LockReply<bool>> {
         let held = state.client.lock(lock_id);
         let is_of_coordination = held.is_some_and(|held| held.request.coordination.is_some());
         let delay = is_of_coordination.then(|| state.wire.release_delay.released(Instant::now()));
         let may_be_held = state.client.begin_release(self.now(), lock_id, requester);
-        drop(state);
         let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
-            return reply.send(Ok(false));
+            return Some(reply);
         };
         let command = Command::release(lock_id.clone(), requester.clone(), Some(reply));
         let delay = if is_guard(resource.as_str()) { Some(GUARD_DELAY) } else { delay.flatten() };
         self.enqueue(Some(resource), command, delay.filter(|_| may_delay));
+        None
+    }
+
+    /// Starts a request. With `awaits_kept`, it gives kept locks the time to yield.
+    fn request(&self, request: LockRequest, awaits_kept: bool, reply: LockReply<Grant>) -> WaitId {
+        let is_short = awaits_kept && request.timeout.is_some_and(|it| it < YIELD_TIME);
+        self.step(|State { client, wire, .. }| {
+            wire.release_delay.requested(Instant::now());
+            let Some(wait) = client.begin(self.now(), request, reply) else { return NO_WAIT };
+            if is_short {
+                client.allow_timeout(wait, YIELD_TIME);
+            }
+            client.submit(wait);
+            wait
+        })
     }
 
     /// Records why a statement failed. `session` is the session that the statement used, if any.
@@ -246,6 +289,7 @@ impl Inner {
     pub(super) fn begin_session(&self, session: Session) {
         self.step(|state| {
             self.set_session(state, session);
+            state.wire.keeper = Keeper::new(session.id, self.options.periods).map(Box::new);
             // Hold the mutex, so that the end of this session cannot be published before its start.
             self.session.send_replace(Some(session.id));
         });
@@ -285,7 +329,7 @@ impl Inner {
     }
 
     pub(super) fn lose_session(&self, session: i64, reason: &str) {
-        self.step(|state| {
+        self.step_kept(|state| {
             if state.wire.current(session).is_some() {
                 self.end_session(state, || reason.to_owned());
             }
@@ -298,6 +342,7 @@ impl Inner {
             state.wire.ended.push(session.id);
             self.session.send_replace(None);
             state.client.lose_session(&reason());
+            self.stop_keeping(state);
         }
     }
 
@@ -367,7 +412,7 @@ impl Wire for Inner {
     }
 
     fn tick(&self) -> Option<Timestamp> {
-        self.step(|state| {
+        self.step_kept(|state| {
             let now = self.now();
             if !state.client.is_session_valid(now) {
                 let due = state.client.timer_at().and_then(|at| self.driver.instant_of(at));
@@ -389,15 +434,19 @@ impl SingleLocks for Inner {
     }
 
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        self.step(|State { client, wire, .. }| {
-            wire.release_delay.requested(Instant::now());
-            let wait = client.begin(self.now(), request, reply);
-            wait.inspect(|wait| client.submit(*wait)).unwrap_or(NO_WAIT)
-        })
+        self.request(request, true, reply)
+    }
+
+    fn attempt_one(&self, request: LockRequest, reply: LockReply<Grant>) {
+        self.request(request, false, reply);
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        self.release((lock_id, requester), false, reply);
+        self.release(requester, vec![(lock_id.clone(), reply)], (false, false));
+    }
+
+    fn has_failed(&self, requests: &[LockRequest]) {
+        self.vacate(requests);
     }
 
     /// An attempt stops before a lock for which another request of this process is waiting.
@@ -446,7 +495,11 @@ pub(super) struct Sessions {
     contended: HashMap<ResourceId, WaitId>,
     /// The size of that map when it was last pruned.
     contended_live: usize,
-    release_delay: ReleaseDelay,
+    pub(super) release_delay: ReleaseDelay,
+    /// The kept locks of the current session.
+    pub(super) keeper: Option<Box<Keeper>>,
+    /// The calls that continue once the mutex is unlocked, in this order, with their loans.
+    pub(super) resumed: Vec<(Deferred, Vec<Grant>)>,
 }
 
 impl Sessions {

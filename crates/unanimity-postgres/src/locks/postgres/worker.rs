@@ -13,6 +13,7 @@ use tokio_postgres::types::ToSql;
 
 use super::command::{Batch, Columns, Command, Query, QueryKind};
 use super::connection::{Connection, QueryError, connect};
+use super::kept::jobs;
 use super::query;
 use super::queue::Next;
 use super::response::Response;
@@ -70,10 +71,11 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
     }
 }
 
-/// Sends the queued releases after the workers have stopped. Ending the session would keep the
-/// locks of finished coordinations as orphans.
+/// Sends the queued releases and jobs after the workers have stopped. Ending the session would keep
+/// the locks of finished coordinations as orphans.
 pub(super) async fn send_releases(inner: &Arc<Inner>, connection: &Connection) {
-    for command in inner.queue.take_all(|command| !matches!(command, Command::Release(_))) {
+    let is_needed = |command: &Command| matches!(command, Command::Release(_) | Command::Keep(_));
+    for command in inner.queue.take_all(|command| !is_needed(command)) {
         command.fail(LockError::Closed);
     }
     let Some(session) = inner.session_id() else { return };
@@ -143,7 +145,19 @@ async fn send(
     session: i64,
     commands: Vec<Command>,
 ) -> Result<(), (QueryError, Vec<Command>)> {
-    let batch = Batch::of(commands, &mut inner.state(), &inner.instance);
+    let (mut kept, mut others) = (Vec::new(), Vec::new());
+    for command in commands {
+        match command {
+            Command::Keep(job) => kept.push(job),
+            other => others.push(other),
+        }
+    }
+    if !kept.is_empty()
+        && let Err(error) = jobs::send(inner, connection, &mut kept).await
+    {
+        return Err((error, kept.into_iter().map(Command::Keep).chain(others).collect()));
+    }
+    let batch = Batch::of(others, &mut inner.state(), &inner.instance);
     if batch.is_empty() {
         return Ok(());
     }

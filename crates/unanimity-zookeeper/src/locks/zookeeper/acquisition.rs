@@ -252,7 +252,7 @@ impl Acquisition {
         self.shared.note_waiting(self.wait, node, may_close_cycle);
         let LockRequest { requester, is_protected, owner, .. } = &self.requests[0];
         if *is_protected && is_coordination && node.queue.is_kept_for(node.mode, *owner) {
-            self.shared.report_behind_kept(requester, node.details.journal.as_ref());
+            self.shared.driver().report_behind_kept(requester, node.details.journal.as_ref());
         }
         let on_blocked =
             |is_kept| progress.send_modify(|it| (it.blocked, it.is_kept) = (Some(next), is_kept));

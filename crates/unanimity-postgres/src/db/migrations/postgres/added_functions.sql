@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 10 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 11 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);

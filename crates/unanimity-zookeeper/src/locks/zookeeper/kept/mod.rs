@@ -9,11 +9,10 @@ mod orphans;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
 
 use self::nodes::{Job, KeptNode, Task};
 use super::acquisition::Call;
@@ -24,17 +23,11 @@ use super::shared::{self, HeldLock, SharedManager};
 use crate::base::clock;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::{State, Wire};
+use crate::locks::kept::{self, lock_of};
 use crate::locks::{Acquired, LockRequest, WaitId};
 use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, ResourceId};
 use crate::protocol::kept_locks::{Effect, KeptLocks, Loan, Lock, Tenure};
 use crate::protocol::lock_client::Verdict;
-
-/// How often the time limits are applied while there are kept locks.
-const TICK: Duration = Duration::from_millis(5);
-/// A request for more locks fills a write by itself.
-const LOCKS_MAX: usize = 64;
-/// The ids of loans count from above this number, which no token reaches.
-const SERIALS_FROM: u64 = 1 << 62;
 
 /// The kept locks of one session.
 pub(super) struct Keeper {
@@ -75,11 +68,6 @@ pub(super) struct Borrowed {
 pub(super) enum Released {
     Node(Arc<HeldLock>),
     Done { was_held: bool },
-}
-
-fn lock_of(request: &LockRequest) -> Option<Lock> {
-    let owner = request.owner.filter(|_| request.journal.is_some())?;
-    Some(Lock { resource: request.resource.clone(), mode: request.mode, owner })
 }
 
 impl Keeper {
@@ -167,7 +155,7 @@ impl SharedManager {
         let signals = Arc::<Signals>::default();
         state.wire.keeper = Some(Box::new(Keeper {
             session: Arc::clone(session),
-            machine: KeptLocks::new(periods, SERIALS_FROM + (random >> 3)),
+            machine: kept::machine(periods, random),
             loans: HashMap::new(),
             jobs: VecDeque::new(),
             waiting: BTreeMap::new(),
@@ -207,16 +195,11 @@ impl SharedManager {
     }
 
     async fn run_ticks(self: &Arc<Self>, session: &Session, signals: &Signals) {
-        loop {
-            sleep(TICK).await;
-            let is_idle = self.step_keeper(session, |keeper, _| {
-                keeper.machine.tick(self.now());
-                keeper.machine.is_idle()
-            });
-            if is_idle != Some(false) {
-                signals.has_locks.notified().await;
-            }
-        }
+        let tick = |keeper: &mut Keeper, _: &mut State<Self>| {
+            keeper.machine.tick(self.now());
+            !keeper.machine.is_idle()
+        };
+        kept::run_ticks(&signals.has_locks, || self.step_keeper(session, tick) == Some(true)).await;
     }
 
     /// Hands a new request to the machine, or else to the server.
@@ -224,21 +207,13 @@ impl SharedManager {
         let State { client, wire, .. } = state;
         let Some(keeper) = &mut wire.keeper else { return wire.forward(call) };
         let (requests, requester) = (&call.requests, &call.requests[0].requester);
-        // The server must see a requester that waits while it has other locks.
-        let may_borrow = call.terms.may_borrow
-            && call.terms.under.is_empty()
-            && keeper.may_lend()
-            && requests.len() <= LOCKS_MAX
-            && requests.is_sorted_by(|one, next| one.resource < next.resource)
-            && client.locks_of(requester).is_empty()
-            && client.waits_of(requester).len() == 1
-            && !client.has_stale(requester);
-        let with_room = |request: &LockRequest| {
-            let bytes = nodes::path_bytes(&self.sessions.server, &request.resource);
-            lock_of(request).filter(|_| request.lease.is_none()).zip(keeper.session.reserve(bytes))
+        let room_for = |request: &LockRequest| {
+            keeper.session.reserve(nodes::path_bytes(&self.sessions.server, &request.resource))
         };
-        let admitted: Option<(Vec<Lock>, Vec<Room>)> =
-            may_borrow.then(|| requests.iter().map(with_room).collect()).flatten();
+        let locks = kept::locks_to_borrow(client, (requests, &call.terms), 1);
+        let admitted: Option<(Vec<Lock>, Vec<Room>)> = locks
+            .filter(|_| keeper.may_lend())
+            .and_then(|locks| Some((locks, requests.iter().map(room_for).collect::<Option<_>>()?)));
         let Some((locks, rooms)) = admitted else {
             keeper.machine.contest(requests.iter().map(|it| (&it.resource, it.mode)));
             // It follows those that the machine has just forwarded.
@@ -404,12 +379,8 @@ impl SharedManager {
             return keeper.machine.give_back(now, &ids);
         };
         let grant_of = |(loan, request): (Loan, &LockRequest)| Grant {
-            lock_id: loan.lock_id,
-            resource: request.resource.clone(),
-            mode: request.mode,
-            acquired_at,
-            fencing_token: loan.token,
             zk_path: keeper.nodes.get(&loan.tenure).and_then(|it| it.path()).map(str::to_owned),
+            ..kept::grant_of(loan, request, acquired_at)
         };
         let grants: Vec<Grant> = loans.into_iter().zip(&call.requests).map(grant_of).collect();
         let acquired = Acquired { grants: grants.clone(), is_confirmed: false };

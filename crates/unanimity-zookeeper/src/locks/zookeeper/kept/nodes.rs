@@ -17,6 +17,7 @@ use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteError, Mult
 use super::{Borrowed, Keeper, Signals};
 use crate::locks::LockRequest;
 use crate::locks::client::{State, Wire};
+use crate::locks::kept::HOLDER_PREFIX;
 use crate::locks::zookeeper::containers::{self, Parent};
 use crate::locks::zookeeper::lock_node::{NAME_BYTES, child_of};
 use crate::locks::zookeeper::node_data::{Details, token_of};
@@ -36,8 +37,6 @@ use crate::protocol::kept_locks::{Finding, Lock, Tenure};
 const RELEASE_DELAY: Duration = Duration::from_millis(1);
 /// How many times to create the parents of a batch, which other clients may keep deleting.
 const PARENT_TRIES: usize = 5;
-/// Begins the requester's name of a kept node, and is followed by its session.
-const REQUESTER_PREFIX: &str = "unanimity.kept.";
 
 pub(super) struct KeptNode {
     tenure: Tenure,
@@ -259,7 +258,7 @@ pub(super) async fn run(
     signals: &Signals,
     batch: &mut Vec<Job>,
 ) {
-    let name = format!("{REQUESTER_PREFIX}{:x}", session.client.session_id().0);
+    let name = format!("{HOLDER_PREFIX}{:x}", session.client.session_id().0);
     let Ok(requester) = RequesterId::new(&name) else { return };
     loop {
         signals.has_jobs.notified().await;

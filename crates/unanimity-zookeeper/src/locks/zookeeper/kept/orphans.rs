@@ -1,45 +1,26 @@
 //! Hands the kept locks of other processes to the coordinations that may have borrowed them.
 //!
-//! A borrower calls a store only if its session was still valid after its begin record. So once the
-//! session has ended, the journal lists every borrower that needs the lock. Invariant: a kept node
-//! is deleted only by the write that gives the last of them a companion in its place.
+//! Invariant: a kept node is deleted only by the write that gives the last of them a companion in
+//! its place.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::timeout;
 use zookeeper_client::{CreateMode, Error};
 
-use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::client::Wire;
+use crate::locks::kept::borrowed_locks;
 use crate::locks::zookeeper::node_data::Details;
 use crate::locks::zookeeper::path::{ChildName, persistent_tag, requester_hash};
 use crate::locks::zookeeper::queue::Queue;
 use crate::locks::zookeeper::session::Session;
 use crate::locks::zookeeper::shared::SharedManager;
-use crate::locks::{LockRequest, Owner, RequesterId};
-use crate::model::ids::ClusterId;
+use crate::locks::{LockRequest, Owner};
 
-/// How long the journal may take. The next audit tries again.
-const LISTING_MAX: Duration = Duration::from_secs(30);
 /// The most companions in one write, which stays far below the server's limit.
 const COMPANIONS_MAX: usize = 50;
 
 impl SharedManager {
-    /// Tells the engines of a journal that a coordination is waiting behind a kept lock.
-    pub(in crate::locks::zookeeper) fn report_behind_kept(
-        &self,
-        requester: &RequesterId,
-        journal: Option<&ClusterId>,
-    ) {
-        for listener in self.driver().listeners() {
-            if listener.journal().as_ref() == journal {
-                listener.behind_kept(requester);
-            }
-        }
-    }
-
     /// Replaces the kept nodes of ended sessions, in the background.
     pub(in crate::locks::zookeeper) fn replace_kept(
         self: &Arc<Self>,
@@ -60,8 +41,8 @@ impl SharedManager {
             let (shared, session) = (Arc::clone(self), Arc::clone(session));
             self.handle.spawn_boxed(async move {
                 let replacing = async {
-                    let listing = answer_of(|reply| listener.borrowed_locks(reply));
-                    let Ok(Ok(borrowed)) = timeout(LISTING_MAX, listing).await else { return };
+                    // After a failure, the next audit tries again.
+                    let Some(borrowed) = borrowed_locks(&*listener).await else { return };
                     for (details, path) in own {
                         let open = borrowed.iter().filter(|it| it.resource == details.resource);
                         match shared.replace(&session, &path, open.collect()).await {

@@ -1,25 +1,63 @@
-//! Kept locks on a real ZooKeeper server: what they cost, when they yield, and what a crash leaves.
+//! Kept locks on real servers. This file has what holds for each: when they yield, who sees them,
+//! and what a crash leaves.
 //!
 //! Most tests turn off the time limits, so that their counts do not depend on timers.
 
-use std::collections::BTreeSet;
+mod postgres;
+mod zookeeper;
+
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use unanimity::locks::LockMode::{Exclusive, IntentExclusive};
-use unanimity::locks::zookeeper::ZooKeeperOptions;
 use unanimity::locks::{
     Acquired, Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockReply,
     LockRequest, Owner, RequesterId, Terms,
 };
 use unanimity::model::ids::ClusterId;
 use unanimity::protocol::kept_locks::Periods;
-use zookeeper_client::{Client, Stat};
 
-use crate::locks_zookeeper::{ROOT, nodes};
-use crate::support::keeper_proxy::{CHECK, CREATE, DELETE, KeeperProxy};
 use crate::support::lock_caller::{Caller, Pending, eventually, immediate_request, request};
-use crate::support::zookeeper::ZooKeeperServer;
+
+/// A lock server without locks.
+trait Server {
+    type Manager: LockManager;
+
+    fn open() -> Self;
+
+    fn caller(&self, periods: Periods) -> Caller<Self::Manager>;
+
+    fn is_empty(&self) -> bool;
+
+    fn is_closed(manager: &Self::Manager) -> bool;
+
+    fn lender(&self, periods: Periods) -> Caller<Self::Manager> {
+        warm(self.caller(periods))
+    }
+}
+
+/// Runs the tests of this file on a server.
+macro_rules! contract {
+    ($server:ty) => {
+        super::contract!(
+            $server:
+            an_idle_lock_yields_even_to_a_request_without_time,
+            a_busy_lock_yields_to_another_process,
+            a_request_that_arrives_after_the_turn_does_not_overtake_another_process,
+            the_requests_behind_a_forwarded_one_inherit_its_place,
+            other_processes_see_a_borrower_and_a_waiter_after_a_while,
+            a_borrower_can_lock_its_key_again_and_its_deadlock_is_detected,
+            closing_releases_idle_locks_and_leaves_borrowed_ones_to_their_borrowers
+        );
+    };
+    ($server:ty: $($name:ident),*) => {
+        $(#[test]
+        fn $name() {
+            super::$name::<$server>();
+        })*
+    };
+}
+use contract;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const TIMELESS: Periods = Periods { keep: HOUR, turn: HOUR, name_after: HOUR, forward_after: HOUR };
@@ -39,33 +77,32 @@ fn locks(key: &str, id: &str) -> Vec<LockRequest> {
     vec![lock("s", IntentExclusive), lock(&format!("s/{key}"), Exclusive)]
 }
 
-fn begin(caller: &Caller, key: &str, id: &str) -> Pending<Result<Acquired, LockError>> {
+fn begin(
+    caller: &Caller<impl LockManager>,
+    key: &str,
+    id: &str,
+) -> Pending<Result<Acquired, LockError>> {
     caller.begin_many(locks(key, id), Terms { may_borrow: true, ..Terms::default() })
 }
 
 /// Returns the lock of the key.
-fn hold(caller: &Caller, key: &str, id: &str) -> Grant {
+fn hold(caller: &Caller<impl LockManager>, key: &str, id: &str) -> Grant {
     begin(caller, key, id).wait().unwrap().grants.remove(1)
 }
 
-fn finish(caller: &Caller, id: &str) {
+fn finish(caller: &Caller<impl LockManager>, id: &str) {
     assert_eq!(caller.release_all(id), Ok(2));
 }
 
-/// A manager that has had the first request of its session, which never borrows.
-fn lender_with(options: ZooKeeperOptions) -> Caller {
-    let caller = Caller::new(options);
+/// Makes the first request of a session, which never borrows.
+fn warm<M: LockManager>(caller: Caller<M>) -> Caller<M> {
     hold(&caller, "first", "first");
     finish(&caller, "first");
     caller
 }
 
-fn lender(address: &str, periods: Periods) -> Caller {
-    lender_with(ZooKeeperOptions { periods, ..ZooKeeperOptions::new(address) })
-}
-
 /// Leaves the locks of a key idle. They are kept from their second use on.
-fn reuse(caller: &Caller, key: &str) -> Grant {
+fn reuse(caller: &Caller<impl LockManager>, key: &str) -> Grant {
     hold(caller, key, "once");
     finish(caller, "once");
     let grant = hold(caller, key, "twice");
@@ -73,17 +110,7 @@ fn reuse(caller: &Caller, key: &str) -> Grant {
     grant
 }
 
-fn stats(address: &str, paths: &[String]) -> Vec<Stat> {
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let (client, mut stats) = (Client::connect(address).await.unwrap(), Vec::new());
-        for path in paths {
-            stats.push(client.check_stat(path).await.unwrap().unwrap());
-        }
-        stats
-    })
-}
-
-fn holders(caller: &Caller, resource: &str) -> Vec<String> {
+fn holders(caller: &Caller<impl LockManager>, resource: &str) -> Vec<String> {
     let held = caller.status(Some(resource)).into_iter().filter(|info| info.lock_id.is_some());
     held.map(|info| info.requester.to_string()).collect()
 }
@@ -121,57 +148,9 @@ impl LockListener for Engine {
     }
 }
 
-#[test]
-fn new_keys_have_one_node_each_and_share_a_write_and_an_intent_lock() {
-    let server = ZooKeeperServer::start();
-    let proxy = KeeperProxy::before(server.port);
-    let caller = lender(&proxy.address(), TIMELESS);
-    hold(&caller, "open", "open");
-    proxy.hold_replies(true);
-    let waits: Vec<_> =
-        (0..40).map(|it| begin(&caller, &it.to_string(), &it.to_string())).collect();
-    proxy.hold_replies(false);
-    let path = |wait: &Pending<Result<Acquired, LockError>>| {
-        wait.wait().unwrap().grants.remove(1).zk_path.unwrap()
-    };
-    let paths: Vec<String> = waits.iter().map(path).collect();
-    let writes: BTreeSet<i64> =
-        stats(&server.address(), &paths).iter().map(|it| it.czxid).collect();
-    // The first write has those that were there in time, and the second has all others.
-    assert!(writes.len() <= 2, "{writes:?}");
-    assert_eq!(nodes(&server.address(), ROOT).len(), 1 + 1 + 40);
-    (0..40).for_each(|it| finish(&caller, &it.to_string()));
-    eventually("used once, they go", || (nodes(&server.address(), ROOT).len() == 2).then_some(()));
-}
-
-#[test]
-fn a_hot_key_is_handed_on_in_order_without_a_node_and_with_one_write_for_each_token() {
-    let server = ZooKeeperServer::start();
-    let (caller, other) = (lender(&server.address(), TIMELESS), Caller::at(&server.address()));
-    let (mut last, began) = (reuse(&caller, "hot"), Instant::now());
-    let containers = ["s", "s%2Fhot"].map(|name| format!("{ROOT}/{name}"));
-    let before = stats(&server.address(), &containers);
-    let waits: Vec<_> = (0..200).map(|it| begin(&caller, "hot", &it.to_string())).collect();
-    for (number, wait) in waits.iter().enumerate() {
-        let grant = wait.wait().unwrap().grants.remove(1);
-        assert!(grant.fencing_token > last.fencing_token && caller.manager.is_held(&grant.lock_id));
-        assert!(waits[number + 1..].iter().all(|later| later.now().is_none()));
-        finish(&caller, &number.to_string());
-        last = grant;
-    }
-    assert_eq!(stats(&server.address(), &containers), before);
-    assert_eq!(holders(&caller, "s/hot"), [""; 0]);
-    let next = other.take(request("s/hot", Exclusive, "next")).unwrap();
-    assert!(next.fencing_token > last.fencing_token);
-    // The rest is for unused tokens, the sessions of this test, and heartbeats.
-    let writes = next.fencing_token - before[1].pzxid.cast_unsigned();
-    assert!(writes <= 200 + 70 + 2 * began.elapsed().as_secs(), "{writes}");
-}
-
-#[test]
-fn an_idle_lock_yields_even_to_a_request_without_time() {
-    let server = ZooKeeperServer::start();
-    let (caller, other) = (lender(&server.address(), TIMELESS), Caller::at(&server.address()));
+fn an_idle_lock_yields_even_to_a_request_without_time<S: Server>() {
+    let server = S::open();
+    let (caller, other) = (server.lender(TIMELESS), server.caller(Periods::default()));
     let last = reuse(&caller, "k");
     let own = caller.take(immediate_request("s/k", Exclusive, "own")).unwrap();
     assert!(own.fencing_token > last.fencing_token);
@@ -179,18 +158,17 @@ fn an_idle_lock_yields_even_to_a_request_without_time() {
 
     other.take(request("connected", Exclusive, "other")).unwrap();
     let keep = Duration::from_millis(100);
-    let caller = lender(&server.address(), Periods { keep, ..TIMELESS });
+    let caller = server.lender(Periods { keep, ..TIMELESS });
     let last = reuse(&caller, "k");
     let taken = other.take(immediate_request("s/k", Exclusive, "other")).unwrap();
     assert!(taken.fencing_token > last.fencing_token);
 }
 
-#[test]
-fn a_busy_lock_yields_to_another_process() {
-    let server = ZooKeeperServer::start();
+fn a_busy_lock_yields_to_another_process<S: Server>() {
+    let server = S::open();
     // Each loan checks for waiters, and no idle lock expires while one is outstanding.
     let periods = Periods { keep: Duration::ZERO, ..TIMELESS };
-    let (caller, other) = (lender(&server.address(), periods), Caller::at(&server.address()));
+    let (caller, other) = (server.lender(periods), server.caller(Periods::default()));
     let mut last = hold(&caller, "hot", "0");
     let remote = other.begin(request("s/hot", Exclusive, "remote"));
     other.wait_for_waiters("s/hot", 1);
@@ -215,11 +193,10 @@ fn a_busy_lock_yields_to_another_process() {
     assert!(Some(last.fencing_token) > remote_token);
 }
 
-#[test]
-fn a_request_that_arrives_after_the_turn_does_not_overtake_another_process() {
-    let server = ZooKeeperServer::start();
+fn a_request_that_arrives_after_the_turn_does_not_overtake_another_process<S: Server>() {
+    let server = S::open();
     let periods = Periods { turn: Duration::ZERO, ..TIMELESS };
-    let (caller, other) = (lender(&server.address(), periods), Caller::at(&server.address()));
+    let (caller, other) = (server.lender(periods), server.caller(Periods::default()));
     reuse(&caller, "k");
     hold(&caller, "k", "holder");
     let remote = other.begin(request("s/k", Exclusive, "remote"));
@@ -232,10 +209,9 @@ fn a_request_that_arrives_after_the_turn_does_not_overtake_another_process() {
     late.wait().unwrap();
 }
 
-#[test]
-fn the_requests_behind_a_forwarded_one_inherit_its_place() {
-    let server = ZooKeeperServer::start();
-    let (caller, other) = (lender(&server.address(), TIMELESS), Caller::at(&server.address()));
+fn the_requests_behind_a_forwarded_one_inherit_its_place<S: Server>() {
+    let server = S::open();
+    let (caller, other) = (server.lender(TIMELESS), server.caller(Periods::default()));
     other.take(request("s/k", Exclusive, "before")).unwrap();
     let [first, second] = ["first", "second"].map(|id| begin(&caller, "k", id));
     other.wait_for_waiters("s/k", 1);
@@ -256,11 +232,10 @@ fn the_requests_behind_a_forwarded_one_inherit_its_place() {
     late.wait().unwrap();
 }
 
-#[test]
-fn other_processes_see_a_borrower_and_a_waiter_after_a_while() {
-    let server = ZooKeeperServer::start();
-    let caller = lender(&server.address(), Periods::default());
-    let other = Caller::at(&server.address());
+fn other_processes_see_a_borrower_and_a_waiter_after_a_while<S: Server>() {
+    let server = S::open();
+    let caller = server.lender(Periods::default());
+    let other = server.caller(Periods::default());
     let grants = begin(&caller, "k", "slow").wait().unwrap().grants;
     let waiting = begin(&caller, "k", "next");
     for grant in &grants {
@@ -277,13 +252,12 @@ fn other_processes_see_a_borrower_and_a_waiter_after_a_while() {
     finish(&caller, "slow");
     assert!(waiting.wait().unwrap().grants[1].fencing_token > grants[1].fencing_token);
     finish(&caller, "next");
-    eventually("nothing is left", || nodes(&server.address(), ROOT).is_empty().then_some(()));
+    eventually("nothing is left", || server.is_empty().then_some(()));
 }
 
-#[test]
-fn a_borrower_can_lock_its_key_again_and_its_deadlock_is_detected() {
-    let server = ZooKeeperServer::start();
-    let caller = lender(&server.address(), TIMELESS);
+fn a_borrower_can_lock_its_key_again_and_its_deadlock_is_detected<S: Server>() {
+    let server = S::open();
+    let caller = server.lender(TIMELESS);
     hold(&caller, "a", "old");
     hold(&caller, "b", "young");
     caller.take(immediate_request("s/a", Exclusive, "old")).unwrap();
@@ -294,10 +268,9 @@ fn a_borrower_can_lock_its_key_again_and_its_deadlock_is_detected() {
     old.wait().unwrap();
 }
 
-#[test]
-fn closing_releases_idle_locks_and_leaves_borrowed_ones_to_their_borrowers() {
-    let server = ZooKeeperServer::start();
-    let (caller, other) = (lender(&server.address(), TIMELESS), Caller::at(&server.address()));
+fn closing_releases_idle_locks_and_leaves_borrowed_ones_to_their_borrowers<S: Server>() {
+    let server = S::open();
+    let (caller, other) = (server.lender(TIMELESS), server.caller(Periods::default()));
     reuse(&caller, "idle");
     hold(&caller, "open", "open");
     let left = hold(&caller, "left", "left");
@@ -305,24 +278,22 @@ fn closing_releases_idle_locks_and_leaves_borrowed_ones_to_their_borrowers() {
     let waiting = begin(&caller, "open", "waiting");
     caller.manager.close();
     assert!(matches!(waiting.wait(), Err(LockError::Closed)));
-    eventually("it is closed", || caller.manager.shutdown_signal().is_complete().then_some(()));
+    eventually("it is closed", || S::is_closed(&caller.manager).then_some(()));
     assert_eq!(holders(&other, "s/idle"), [""; 0]);
     assert_eq!(holders(&other, "s/open"), ["open"]);
     assert_eq!(holders(&other, "s/left"), ["left"]);
     assert_eq!(holders(&other, "s").len(), 2);
 }
 
-#[test]
-fn the_kept_locks_of_an_ended_session_go_to_the_open_transactions() {
-    let server = ZooKeeperServer::start();
-    let proxy = KeeperProxy::before(server.port);
-    let session_timeout = Duration::from_secs(4);
-    let options = ZooKeeperOptions::new(&proxy.address());
-    let dying = lender_with(ZooKeeperOptions { session_timeout, periods: TIMELESS, ..options });
-    reuse(&dying, "idle");
-    let borrowed = hold(&dying, "k", "open");
-    hold(&dying, "unrecorded", "unrecorded");
-    let survivor = Caller::at(&server.address());
+/// `cut_off` separates `dying` from the server.
+fn kept_locks_go_to_the_open_transactions<M: LockManager>(
+    dying: &Caller<M>,
+    survivor: &Caller<M>,
+    cut_off: impl FnOnce(),
+) {
+    reuse(dying, "idle");
+    let borrowed = hold(dying, "k", "open");
+    hold(dying, "unrecorded", "unrecorded");
     let engine = Arc::new(Engine { open: locks("k", "open"), ..Engine::default() });
     survivor.manager.listen(Arc::new(Engine { is_closed: true, ..Engine::default() }));
     survivor.manager.listen(engine.clone());
@@ -331,9 +302,9 @@ fn the_kept_locks_of_an_ended_session_go_to_the_open_transactions() {
     let adopter = locks("k", "open").into_iter().map(protected).collect();
     let adopter = survivor.begin_many(adopter, Terms::default());
     eventually("the adopter may pass", || engine.behind_kept.lock().unwrap().pop());
-    assert!(holders(&survivor, "s/k")[0].starts_with("unanimity.kept."));
+    assert!(holders(survivor, "s/k")[0].starts_with("unanimity.kept."));
 
-    proxy.refuse(true);
+    cut_off();
     eventually("the loans are lost", || {
         (dying.listener.lost.lock().unwrap().len() == 4).then_some(())
     });
@@ -345,48 +316,16 @@ fn the_kept_locks_of_an_ended_session_go_to_the_open_transactions() {
     }
     eventually("no kept node is left", || {
         let is_kept = |it: &String| it.starts_with("unanimity.kept.");
-        (!holders(&survivor, "s").iter().any(is_kept)).then_some(())
+        (!holders(survivor, "s").iter().any(is_kept)).then_some(())
     });
     for grant in &adopted {
         assert_eq!(survivor.release(&grant.lock_id, "open"), Ok(true));
     }
-    assert_eq!(holders(&survivor, "s"), ["open"]);
+    assert_eq!(holders(survivor, "s"), ["open"]);
     let open = RequesterId::new("open").unwrap();
     eventually("it is reported", || engine.left.lock().unwrap().contains(&open).then_some(()));
-    assert_eq!(holders(&survivor, "s/k"), ["open"]);
+    assert_eq!(holders(survivor, "s/k"), ["open"]);
     assert!(next.now().is_none());
     survivor.release_all("open").unwrap();
     next.wait().unwrap();
-}
-
-#[test]
-fn a_lost_response_neither_doubles_a_node_nor_leaves_one() {
-    let server = ZooKeeperServer::start();
-    let proxy = KeeperProxy::before(server.port);
-    let (caller, other) = (lender(&proxy.address(), TIMELESS), Caller::at(&server.address()));
-    // A write that takes a lock begins with a check, and one that names a loan with a creation.
-    for (round, operation) in (1..).zip([CHECK, CREATE, DELETE]) {
-        let id = format!("t{round}");
-        eventually("the session is usable", || {
-            let path = hold(&caller, "k", &id).zk_path.unwrap();
-            let is_borrowed = path.rsplit('-').nth(1).unwrap().contains('s');
-            finish(&caller, &id);
-            caller.status(None);
-            is_borrowed.then_some(())
-        });
-        proxy.lose_reply_of(if operation == CHECK { CHECK } else { 0 });
-        let grant = hold(&caller, "k", &id);
-        if operation != CHECK {
-            proxy.lose_reply_of(operation);
-        }
-        if operation != DELETE {
-            caller.status(None);
-            assert_eq!(holders(&other, "s/k"), [id.as_str()]);
-            assert!(caller.manager.is_held(&grant.lock_id));
-        }
-        finish(&caller, &id);
-        eventually("nothing is left", || caller.status(None).is_empty().then_some(()));
-        assert_eq!(proxy.lost(), round);
-    }
-    assert!(caller.listener.lost.lock().unwrap().is_empty());
 }

@@ -1,4 +1,4 @@
-"""The ZooKeeper locks of a transaction whose process has exited, or is frozen."""
+"""The locks of a transaction whose process has exited, or is frozen."""
 
 import asyncio
 import json
@@ -26,9 +26,19 @@ LONG_SESSION_MS = 60_000
 # It times out long before such a session expires.
 NEXT = write("two_phase_commit/strong", "next", 2)
 HOLDERS = pytest.mark.parametrize("program", [increment_program, borrower], ids=["own", "borrowed"])
+MANAGERS = pytest.mark.parametrize("manager", ["postgres", "zookeeper"])
+
+
+@pytest.fixture(autouse=True)
+def manager():
+    return "zookeeper"
 
 
 def options_of(request, postgres, session_ms):
+    if request.getfixturevalue("manager") == "postgres":
+        dsn = journal_dsn(postgres)
+        locks = ["PostgresLockManager", [dsn], {"session_timeout_ms": session_ms}]
+        return {"journal": dsn, "lock_manager": locks}
     place = [lock_ensemble(request), f"/test/{fresh()}", session_ms]
     return {"journal": journal_dsn(postgres), "lock_manager": ["ZooKeeperLockManager", place, {}]}
 
@@ -61,6 +71,7 @@ def survivor(request, postgres, tmp_path):
     return start
 
 
+@MANAGERS
 @HOLDERS
 async def test_the_locks_of_an_exited_process_end_with_its_transaction(survivor, program):
     async with survivor("SIGKILL", LONG_SESSION_MS, program=program) as (service, process, counter):
@@ -70,6 +81,7 @@ async def test_the_locks_of_an_exited_process_end_with_its_transaction(survivor,
         assert counter.writes() == {"frozen": 1, "next": 2}
 
 
+@MANAGERS
 async def test_a_borrowed_lock_stays_until_a_service_can_finish_its_transaction(
     request, postgres, tmp_path
 ):
@@ -115,7 +127,11 @@ async def test_a_transaction_in_a_block_borrows_nothing(request, postgres):
 
 
 @pytest.mark.long
-@HOLDERS
+@pytest.mark.parametrize(
+    ("manager", "program"),
+    [("zookeeper", increment_program), ("zookeeper", borrower), ("postgres", borrower)],
+    ids=["zookeeper-own", "zookeeper-borrowed", "postgres-borrowed"],
+)
 async def test_the_locks_of_a_frozen_process_outlast_a_takeover(survivor, program):
     async with survivor("SIGSTOP", LONG_SESSION_MS, program=program) as (service, process, counter):
         await asyncio.to_thread(wait_until_stopped, process.pid)
