@@ -136,7 +136,7 @@ impl Faults {
 
     fn loses_event(&self) -> bool {
         let less = |left: u32| left.checked_sub(1);
-        self.lose_events.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
+        self.lose_events.try_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok()
     }
 
     fn wait_while_stalled(&self) {

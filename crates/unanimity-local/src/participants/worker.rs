@@ -146,7 +146,7 @@ impl Workers {
     fn should_fail_start(&self) -> bool {
         use std::sync::atomic::Ordering::SeqCst;
         let less = |left: usize| left.checked_sub(1);
-        self.failing_starts.fetch_update(SeqCst, SeqCst, less).is_ok()
+        self.failing_starts.try_update(SeqCst, SeqCst, less).is_ok()
     }
 
     /// Waits for queued jobs, then stops the threads. Later jobs start new threads.

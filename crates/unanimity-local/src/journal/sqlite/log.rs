@@ -4,7 +4,7 @@
 //! open coordinations after their segments are removed. Invariants: the writer assigns consecutive
 //! positions while it holds the log lock; rows are never updated.
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row as SqlRow};
 
 use super::error::{Result, StorageError};
@@ -165,9 +165,8 @@ fn body_of(record: &Record) -> Result<Vec<u8>> {
 }
 
 /// Stores the body as text, unless it contains binary data.
-fn column_of(body: &[u8]) -> ToSqlOutput<'_> {
-    let is_packed = detached::is_packed(body);
-    ToSqlOutput::Borrowed(if is_packed { ValueRef::Blob(body) } else { ValueRef::Text(body) })
+fn column_of(body: &[u8]) -> ValueRef<'_> {
+    if detached::is_packed(body) { ValueRef::Blob(body) } else { ValueRef::Text(body) }
 }
 
 /// The rows of `journal_log`, in order.

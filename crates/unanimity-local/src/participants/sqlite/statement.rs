@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, ToSql, ValueRef};
 use rusqlite::{Connection, Row, params_from_iter};
 use serde::Serialize;
 
@@ -271,7 +271,7 @@ pub(super) fn explain(error: &rusqlite::Error, message: String) -> Explanation {
         rusqlite::Error::SqlInputError { error, .. } => (error, ""),
         _ => return message.into(),
     };
-    Explanation::new(message, Failure::of_sqlite(code.extended_code, text))
+    Explanation::new(message, Failure::of_sqlite(code.extended_code.get(), text))
 }
 
 /// Drops the temporary objects of these statements. Later transactions use the same connection.
@@ -358,16 +358,30 @@ fn changes_since(connection: &Connection, before: u64) -> i64 {
 
 /// Converts values to parameters. They must already have been validated, because an invalid value
 /// is bound as NULL.
-fn bindings(parameters: &[Value]) -> impl Iterator<Item = ToSqlOutput<'_>> {
-    parameters.iter().map(|value| to_sql(value).unwrap_or(ToSqlOutput::Borrowed(ValueRef::Null)))
+fn bindings(parameters: &[Value]) -> impl Iterator<Item = Parameter<'_>> {
+    parameters.iter().map(|value| to_sql(value).unwrap_or(Parameter::Borrowed(ValueRef::Null)))
+}
+
+enum Parameter<'a> {
+    Borrowed(ValueRef<'a>),
+    Text(String),
+}
+
+impl ToSql for Parameter<'_> {
+    fn to_sql(&self, place: Assign) -> rusqlite::Result<()> {
+        match self {
+            Self::Borrowed(value) => value.to_sql(place),
+            Self::Text(text) => text.to_sql(place),
+        }
+    }
 }
 
 /// Converts a value to a SQLite value. SQLite has no lists or maps.
-fn to_sql(value: &Value) -> Result<ToSqlOutput<'_>, String> {
+fn to_sql(value: &Value) -> Result<Parameter<'_>, String> {
     if let Value::Typed(typed) = value {
         return typed_to_sql(typed);
     }
-    Ok(ToSqlOutput::Borrowed(match value {
+    Ok(Parameter::Borrowed(match value {
         Value::Null => ValueRef::Null,
         Value::Bool(truth) => ValueRef::Integer(i64::from(*truth)),
         Value::Int(number) => ValueRef::Integer(*number),
@@ -390,15 +404,15 @@ fn unsupported_type(value: &Value) -> String {
 }
 
 /// Converts a typed value the way Python's `sqlite3` does.
-fn typed_to_sql(typed: &Typed) -> Result<ToSqlOutput<'_>, String> {
+fn typed_to_sql(typed: &Typed) -> Result<Parameter<'_>, String> {
     match (typed.name(), &typed.value) {
-        ("datetime", Value::Text(text)) => Ok(text.replacen('T', " ", 1).into()),
+        ("datetime", Value::Text(text)) => Ok(Parameter::Text(text.replacen('T', " ", 1))),
         ("numpy", Value::Text(text)) if typed.detail().contains("M8") => {
-            format_datetime64(text).map(Into::into)
+            format_datetime64(text).map(Parameter::Text)
         }
         ("int", _) => Err("set to an int that exceeds 64 bits; pass it as a str".to_owned()),
         // Store only the raw bytes, which is what vector extensions expect.
-        ("ndarray", _) => Ok(ToSqlOutput::Borrowed(match typed.value.get("data") {
+        ("ndarray", _) => Ok(Parameter::Borrowed(match typed.value.get("data") {
             Some(Value::Bytes(bytes)) => ValueRef::Blob(bytes),
             _ => ValueRef::Null,
         })),

@@ -180,7 +180,7 @@ impl Session {
     /// Reserves room for a node whose path has this length, unless the session is full.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Room> {
         let add = |used: usize| Some(used + bytes).filter(|it| used == 0 || *it <= NODE_BYTES_MAX);
-        self.node_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        self.node_bytes.try_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         Some(Room { session: Arc::clone(self), bytes })
     }
 
