@@ -86,10 +86,7 @@ def test_a_command_that_reads_imports_no_workflow_runtime_or_client(journal, com
     assert set(printed.split()).isdisjoint(UNNEEDED)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-async def test_an_inspector_reads_many_schedules_in_one_call(journal, monkeypatch, is_older):
-    if is_older:
-        monkeypatch.setattr(api, "METHODS", api.METHODS - {"records_of"})
+async def test_an_inspector_reads_many_schedules_in_one_call(journal, monkeypatch):
     monkeypatch.setattr("unanimity._workflows.client.dispatcher_listing._SCHEDULES_PER_READ", 4)
     async with CoordinationService({}, journal=journal, workflows=[doubled]) as service:
         for number in range(6):
@@ -98,7 +95,7 @@ async def test_an_inspector_reads_many_schedules_in_one_call(journal, monkeypatc
         found = await Inspector(journal).schedules()
         assert [it.every_seconds for it in found] == [3600 + number for number in range(6)]
         assert found == await service.schedules()
-        assert (calls["records_of"], calls["read_run"]) == (2, 6 if is_older else 0)
+        assert (calls["records_of"], calls["read_run"]) == (2, 0)
         assert not await Inspector(journal).stuck()
         assert calls["records_of"] == 4
 

@@ -132,14 +132,8 @@ class ServiceClient:
             return {"status": self.status(), "counts": [], "queues": {}}
 
     def records_of(self, ids: list[str]) -> list[str | None]:
-        """Return the records of several runs. An older service reads only one at a time."""
-        try:
-            return list(self._call("records_of", ids=ids))
-        except ServiceClosed as error:
-            # The error of a service that is not responding has a cause.
-            if error.__cause__ is not None:
-                raise
-            return [self.read_run(id) for id in ids]
+        """Return the records of several runs."""
+        return list(self._call("records_of", ids=ids))
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
