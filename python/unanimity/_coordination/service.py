@@ -402,6 +402,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
             return await self._ready()
         if self._repairs is None:
             self._repairs = Repairs(coordinator.repairs())
+            if (seconds := coordinator.stall_max()) is not None:
+                self._attempts.cancel_after_stalls(seconds)
         if self._checking is not None and not self._checking.done():
             # The check waits for the stores, whose code may call the service.
             if _IS_CHECKING.get() or self._attempts.has(CURRENT.get()):

@@ -151,6 +151,7 @@ class AttemptGroup:
         self.is_stopped = False
         self._when_idle: Callable[[], None] | None = None
         self._nested: dict[Attempt, list[Attempt]] = {}
+        self._stall_check: asyncio.TimerHandle | None = None
 
     def has(self, attempt: Attempt | None) -> bool:
         """Whether this is one of the group's attempts, and has not ended."""
@@ -171,9 +172,31 @@ class AttemptGroup:
             if (attempt.store, attempt._prepared_id) == (store, transaction_id):
                 attempt.cancel(reason)
 
+    def cancel_after_stalls(self, seconds: float) -> None:
+        """Cancel the calls of stores whenever the loop has stood still for this long.
+
+        Another process may have finished their work, and the stores would not recognize a repeat.
+        """
+        loop, this = asyncio.get_running_loop(), ref(self)
+        due = loop.time() + seconds / 4
+
+        def check() -> None:
+            if (group := this()) is None:
+                return
+            if loop.time() - due > seconds:
+                reason = partial(TimeoutError, "the process has stalled; the call was cancelled")
+                for attempt in [it for it in group.running if it.store is not None]:
+                    attempt.cancel(reason)
+            group.cancel_after_stalls(seconds)
+
+        if not self.is_stopped:
+            self._stall_check = loop.call_at(due, check, context=Context())
+
     def stop(self, when_idle: Callable[[], None]) -> None:
         """Interrupt the attempts and start no more, except those that a running one requests."""
         self.is_stopped, self._when_idle = True, when_idle
+        if self._stall_check is not None:
+            self._stall_check.cancel()
         for attempt in list(self.running):
             self._add(attempt)
         self._report_if_idle()

@@ -15,6 +15,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
+use crate::engine::Coordinator;
 use crate::engine::core::Core;
 use crate::engine::departure::Exit;
 use crate::engine::drive::EngineState;
@@ -39,6 +40,13 @@ impl Core {
     pub(crate) fn unseen_max(&self) -> Option<Duration> {
         let options = &self.ports.options;
         Some((options.retention? / 2 + options.retention_interval).max(LOOKUP_MAX))
+    }
+}
+
+impl Coordinator {
+    /// How long this process may stall before its work can have been taken over and removed.
+    pub fn stall_max(&self) -> Option<Duration> {
+        self.core.unseen_max()
     }
 }
 

@@ -60,6 +60,7 @@ async def freeze_in_call(journal, kind):
         print((await caller).outcome.name, flush=True)
 
 
+SHORT = {"retention": {"finished_days": 1e-5, "retention_interval_seconds": 2}}
 HOLD_BEGINS = """
 CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
     AS 'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END';
@@ -71,8 +72,7 @@ LOCKS = "FROM pg_locks WHERE locktype = 'advisory' AND objid = 7"
 
 async def freeze_in_begin(journal, kind):
     store = Steps("left")
-    config = {"retention": {"finished_days": 1e-5, "retention_interval_seconds": 2}}
-    async with CoordinationService({"left": store}, journal=journal, config=config) as service:
+    async with CoordinationService({"left": store}, journal=journal, config=SHORT) as service:
         with psycopg.connect(journal, autocommit=True) as operator:
             operator.execute(HOLD_BEGINS)
             caller = asyncio.create_task(service.coordinate_transaction(change(kind, "old")))
@@ -80,6 +80,23 @@ async def freeze_in_begin(journal, kind):
             os.kill(os.getpid(), signal.SIGSTOP)
         await caller
     print(store.calls, flush=True)
+
+
+async def freeze_before_effect(journal, kind):
+    class Slow(Steps):
+        async def take_effect(self, _):
+            if not self.calls:
+                self.calls.append("began")
+                asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGSTOP)
+                await asyncio.sleep(0.1)
+            self.calls.append("took effect")
+
+        prepare_transaction = execute_operation = take_effect
+
+    store = Slow("left")
+    async with CoordinationService({"left": store}, journal=journal, config=SHORT) as service:
+        await service.coordinate_transaction(change(kind, "old"))
+    print(store.calls[1:], flush=True)
 
 
 async def freeze_in_erasure(journal):
@@ -134,9 +151,10 @@ async def test_a_replaced_owner_does_not_finish_a_new_request_with_its_id(postgr
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_replaced_owner_calls_no_store_once_its_request_is_removed(postgres, kind):
+@pytest.mark.parametrize("point", ["freeze_in_begin", "freeze_before_effect"])
+async def test_a_replaced_owner_changes_no_store_once_its_request_is_removed(postgres, point, kind):
     journal = journal_dsn(postgres)
-    with frozen("freeze_in_begin", journal, kind) as process:
+    with frozen(point, journal, kind) as process:
         stopped_at = time.monotonic()
         with psycopg.connect(journal) as operator:
             operator.execute(f"SELECT pg_terminate_backend(pid) {LOCKS} AND granted")
@@ -144,7 +162,7 @@ async def test_a_replaced_owner_calls_no_store_once_its_request_is_removed(postg
             await until(lambda: service.get_coordination_status("reused"))
             await service.wait_for("reused")
             await until(lambda: Internals(service).remove_finished(0))
-            await until(lambda: time.monotonic() > stopped_at + 5.5, "the end of the retention")
+            await until(lambda: time.monotonic() > stopped_at + 6.5, "the end of the retention")
             assert await resume(process) == "[]"
 
 

@@ -327,6 +327,10 @@ impl Coordinator {
         Ok(())
     }
 
+    fn stall_max(&self, py: Python<'_>) -> PyResult<Option<f64>> {
+        Ok(self.engine.get(py)?.stall_max().map(|it| it.as_secs_f64()))
+    }
+
     fn lock_owner(&self, py: Python<'_>) -> PyResult<String> {
         Ok(self.engine.get(py)?.lock_owner())
     }
