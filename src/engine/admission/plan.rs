@@ -191,12 +191,12 @@ impl Core {
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
         let machine = machine.with_inheritance(inheritance);
         let worker = self.worker_of(&request);
-        let key = worker.map(WorkflowWorker::key_parameter).unwrap_or_default();
+        let key = worker.map_or_default(WorkflowWorker::key_parameter);
         let machine = machine.with_workflow_queue(worker.and_then(WorkflowWorker::queue), &key);
         let (timeout, joins) = worker.map_or((None, false), |it| (it.timeout(), it.joins()));
         let joins = joins || self.joins_elsewhere(&request);
         let machine = machine.with_workflow_defaults(timeout, joins);
-        let code = worker.map(WorkflowWorker::code).unwrap_or_default();
+        let code = worker.map_or_default(WorkflowWorker::code);
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());
         Ok(Coordination::Workflow(Box::new(machine.with_role(role))))
@@ -343,7 +343,7 @@ impl Core {
     fn two_phase_plan(&self, request: &CoordinationRequest) -> two_phase::Plan {
         let participants = request.stores.iter().map(|store| {
             let found = self.ports.stores.iter().find(|(known, ..)| known == store);
-            let abilities = found.map(|(_, found, _)| found.abilities()).unwrap_or_default();
+            let abilities = found.map_or_default(|(_, found, _)| found.abilities());
             ParticipantPlan {
                 store: store.clone(),
                 // If the store also lists other journals' transactions, unknown ones cannot be

@@ -287,7 +287,7 @@ async fn confirm(
     };
     let problem = problem.or(unpinned.map(|error| unconfirmed(&error)));
     failpoint::hit("after_confirm", "locks");
-    let locks_of = |acquired: Result<Acquired, _>| acquired.map(|it| it.grants).unwrap_or_default();
+    let locks_of = |acquired: Result<Acquired, _>| acquired.map_or_default(|it| it.grants);
     let ticket = Ticket { id: ticket, grants: locks_of(grants) };
     Confirmation { ticket, guards: locks_of(guards), pins, problem }
 }

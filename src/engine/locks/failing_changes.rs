@@ -47,8 +47,7 @@ impl Entry {
             .steps
             .as_ref()
             .and_then(|it| it.bounded_wait())
-            .map(|it| it.1)
-            .unwrap_or_default()
+            .map_or_default(|it| it.1)
             .to_vec()
     }
 }
@@ -190,7 +189,7 @@ impl EngineState {
         }
         let (mut own, mut known) = (HashMap::new(), BTreeMap::new());
         for key in long {
-            let mut locks = self.table.get(key).map(Entry::awaited_locks).unwrap_or_default();
+            let mut locks = self.table.get(key).map_or_default(Entry::awaited_locks);
             locks.retain(|(_, mode)| !mode.is_intent());
             let found = locks.into_iter().find_map(|(resource, mode)| {
                 let look = || self.failing_change(core, &resource, &mut own);

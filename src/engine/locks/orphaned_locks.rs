@@ -197,7 +197,7 @@ impl Core {
         let mut held = Vec::new();
         for request in &open {
             let stored = found.get(&request.id);
-            let pins = stored.map(|it| parked.pins_of(it)).unwrap_or_default();
+            let pins = stored.map_or_default(|it| parked.pins_of(it));
             let own = stored.into_iter().filter(|_| !self.planned_locks(request).is_empty());
             let own = own.flat_map(|it| locks_of_open(it, &parked.keys));
             let own = own.filter(|(resource, _)| pins.iter().all(|it| it.0 != *resource));

@@ -174,7 +174,7 @@ pub(crate) fn locks_of_open(
     let mut locks: BTreeSet<Lock> = as_locks(recorded_locks(request, stored.locks.len())).collect();
     if request.kind == CoordinationType::EventualConsistency && !locks.is_empty() {
         let is_active = |(at, operation): &(usize, &Operation)| {
-            let state = stored.steps.get(*at).map(|it| it.state).unwrap_or_default();
+            let state = stored.steps.get(*at).map_or_default(|it| it.state);
             matches!(state, StepState::Pending | StepState::Executing)
                 && OrderingKey::of(operation).all(|key| !parked.contains(&key))
         };

@@ -155,7 +155,7 @@ fn with_letters(
             };
             let id = stored.request.id.clone();
             let letters = move |log: Result<Option<RunLog>, JournalError>| -> Letters {
-                let parked = log?.as_ref().map(parked_in).unwrap_or_default();
+                let parked = log?.as_ref().map_or_default(parked_in);
                 Arc::make_mut(&mut stored.run.get_or_insert_default().status).parked = parked;
                 Ok(letters_of(&stored).collect())
             };

@@ -135,7 +135,7 @@ impl Core {
                 let Some(markers) = core.markers_of(&same.store) else { return reply.send(answer) };
                 // The parts of a run are never removed without clearing their stores.
                 let may_be_freed = !needs_clearing(&same.request);
-                let deleter = Some(markers).filter(|_| !is_enlisted);
+                let deleter = (!is_enlisted).then_some(markers);
                 if core.free(same.id(), may_be_freed, deleter, markers).await {
                     return again(same, reply);
                 }

@@ -54,7 +54,7 @@ impl OutboxSink for Sink {
     }
 
     fn waits(&self) -> Arc<Waits> {
-        self.0.upgrade().map(|core| Arc::clone(&core.waits)).unwrap_or_default()
+        self.0.upgrade().map_or_default(|core| Arc::clone(&core.waits))
     }
 
     fn accept(

@@ -156,7 +156,7 @@ fn effects(folder: &Path) -> rusqlite::Connection {
 /// Publishes several events at a time and logs the acknowledged ones.
 fn publish_for_ever(process: &Process, folder: &Path) {
     let told = folder.join("published");
-    for round in 0.. {
+    for round in 0..1_000_000 {
         let (sender, answers) = channel();
         for number in round * 10..round * 10 + 10 {
             let (sender, told) = (sender.clone(), told.clone());
@@ -205,7 +205,7 @@ impl ProcessFixture {
 
     fn lines(&self, file: &str) -> Vec<String> {
         let text = fs::read_to_string(self.folder.path().join(file)).unwrap_or_default();
-        let whole = text.rfind('\n').map_or(0, |end| end);
+        let whole = text.rfind('\n').unwrap_or(0);
         text[..whole].lines().map(str::to_owned).collect()
     }
 

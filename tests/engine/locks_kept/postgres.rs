@@ -188,7 +188,9 @@ fn a_short_timeout_outlasts_an_idle_lock() {
     let (caller, other) = (database.lender(TIMELESS), database.lender(TIMELESS));
     let timeout = Some(Duration::from_millis(50));
     let mut requests = locks("k", "other");
-    requests.iter_mut().for_each(|it| it.timeout = timeout);
+    for request in &mut requests {
+        request.timeout = timeout;
+    }
     // A starved process can miss the 500 ms.
     eventually("it is granted", || {
         reuse(&caller, "k");

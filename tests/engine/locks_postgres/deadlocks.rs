@@ -35,7 +35,7 @@ fn locks_postgres_a_deadlock_of_three_processes_has_one_victim() {
     // The victim releases its locks, and the others proceed one by one.
     assert_eq!(processes[1].release_all("b"), 1);
     waits[0].recv_timeout(PATIENCE).unwrap().unwrap();
-    assert!(processes[0].release_all("a") == 2);
+    assert_eq!(processes[0].release_all("a"), 2);
     waits[2].recv_timeout(PATIENCE).unwrap().unwrap();
     let reported: usize =
         processes.iter().map(|process| process.deadlocks.lock().unwrap().len()).sum();

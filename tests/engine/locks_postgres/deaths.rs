@@ -279,7 +279,7 @@ fn locks_postgres_eight_concurrent_starts_create_the_tables_once() {
 fn locks_postgres_invalid_options_and_dsns_are_refused_by_name() {
     let new = |dsn: &str, options| {
         let made = PostgresLockManager::new(dsn, options, runtime().handle().clone());
-        made.err().map(|error| error.to_string()).unwrap_or_default()
+        made.err().map_or_default(|error| error.to_string())
     };
     let good = PostgresLockOptions::default();
     let message = new("postgresql://ann:secret@db:secret/x", good);

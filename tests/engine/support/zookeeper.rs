@@ -174,7 +174,7 @@ impl Drop for ZooKeeperServer {
 /// needs.
 fn class_path() -> String {
     let listed = Command::new("dpkg").args(["-L", "zookeeper", "libzookeeper-java"]).output();
-    let listed = listed.map(|output| output.stdout).unwrap_or_default();
+    let listed = listed.map_or_default(|output| output.stdout);
     let jars: Vec<String> = String::from_utf8_lossy(&listed)
         .lines()
         .filter(|path| Path::new(path).extension().is_some_and(|extension| extension == "jar"))

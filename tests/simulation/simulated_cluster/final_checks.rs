@@ -93,7 +93,7 @@ impl World {
     }
 
     fn check_answers(&self, id: &CoordinationId, decision: Option<Decision>) -> Result<(), String> {
-        let reported = self.reported.get(id).map(Vec::as_slice).unwrap_or_default();
+        let reported = self.reported.get(id).map_or_default(Vec::as_slice);
         let has_writer = self.stores.iter().any(|store| store.promised.contains(id));
         let is_committed = decision == Some(Decision::Commit);
         if reported.contains(&OutcomeKind::Committed) && !is_committed && has_writer {

@@ -140,7 +140,7 @@ pub fn for_each_lock(
     }
     add(store.into(), intent);
     let compensation = kind.is_saga().then(|| operation.body.get("compensation")).flatten();
-    let undone = compensation.map(Keys::of).unwrap_or_default();
+    let undone = compensation.map_or_default(Keys::of);
     for key in keys.names().chain(undone.names()) {
         add(ResourceId::of_key(store, &key), mode);
     }

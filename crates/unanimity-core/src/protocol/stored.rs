@@ -176,7 +176,7 @@ impl StoredCoordination {
 
     /// The records that a workflow run keeps.
     pub fn kept(&self) -> Kept {
-        self.run.as_ref().map(|run| run.status.kept).unwrap_or_default()
+        self.run.as_ref().map_or_default(|run| run.status.kept)
     }
 
     /// The run that a debounced run has joined.

@@ -505,7 +505,10 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<(), &'static str> {
     let mut random = Random::new(seed);
     let mut world = World {
         idle: random.millis(20, 800),
-        timeout: Some(random.millis(300, 5_000)).filter(|_| random.chance(50)),
+        timeout: {
+            let timeout = random.millis(300, 5_000);
+            random.chance(50).then_some(timeout)
+        },
         losses: [0, 20, 90][random.below(3)],
         is_aiming: random.chance(50),
         random,

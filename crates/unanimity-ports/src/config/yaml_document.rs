@@ -131,7 +131,7 @@ impl<'a> Parser<'a> {
             return Unreadable::Syntax(1 + before.filter(|it| *it == b'\n').count(), problem);
         }
         let begin = line(parser.context_mark);
-        let context = context.map(|it| format!(" ({it} from line {begin})")).unwrap_or_default();
+        let context = context.map_or_default(|it| format!(" ({it} from line {begin})"));
         Unreadable::Syntax(line(parser.problem_mark), problem + &context)
     }
 }

@@ -211,7 +211,7 @@ async fn read(
     filter: &HistoryFilter,
     id: Option<&CoordinationId>,
 ) -> Result<Vec<StoredCoordination>, JournalError> {
-    let suffix = id.map(|id| suffix_of(id.as_str())).unwrap_or_default();
+    let suffix = id.map_or_default(|id| suffix_of(id.as_str()));
     let mut range =
         NoticeRange { suffix, limit: PAGE, ..topic.between(filter.since, filter.until) };
     let mut found = Vec::new();

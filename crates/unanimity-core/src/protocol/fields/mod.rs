@@ -184,7 +184,7 @@ fn nearest<'a>(given: &str, valid: impl Iterator<Item = &'a str>) -> String {
             if name.len() < given.len() { (name, &*given) } else { (&*given, name) };
         (percent <= 50 || (short.len() > 2 && long.contains(short))).then_some((percent, name))
     });
-    similar.min().map(|(_, name)| format!(" (did you mean '{name}'?)")).unwrap_or_default()
+    similar.min().map_or_default(|(_, name)| format!(" (did you mean '{name}'?)"))
 }
 
 fn edit_distance(one: &[char], other: &str) -> usize {

@@ -213,7 +213,7 @@ impl Progress<'_> {
 
 /// Pairs each column with the values that an operation passes for it.
 fn columns_of(bindings: &Bindings, operation: &Value) -> Vec<(String, String)> {
-    let parameters = operation.get("parameters").map(std::slice::from_ref).unwrap_or_default();
+    let parameters = operation.get("parameters").map_or_default(std::slice::from_ref);
     let rows = match (operation.get("many"), parameters) {
         (Some(Value::Bool(true)), [Value::List(rows)]) => rows.as_slice(),
         _ => parameters,

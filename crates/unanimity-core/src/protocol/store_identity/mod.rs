@@ -14,8 +14,8 @@ pub const KEY_PREFIX: &str = "known store ";
 
 /// The text of an identity, unless both of its parts are unknown.
 pub fn identity(created_at: Option<Timestamp>, place: Option<&str>) -> Option<String> {
-    let created = created_at.map(|at| at.0.to_string()).unwrap_or_default();
-    let digest = place.map(|it| hex(&Sha256::digest(it.as_bytes())[..8])).unwrap_or_default();
+    let created = created_at.map_or_default(|at| at.0.to_string());
+    let digest = place.map_or_default(|it| hex(&Sha256::digest(it.as_bytes())[..8]));
     (created_at.is_some() || place.is_some()).then(|| format!("{created}/{digest}"))
 }
 

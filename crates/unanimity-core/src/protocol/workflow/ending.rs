@@ -195,7 +195,7 @@ impl Workflow {
             let body = MessageBody::ChildEnded { call, completion };
             // The id says which incarnation of the parent the message is for.
             let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
-            let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();
+            let id = incarnation.map_or_default(|it| it.to_string().into());
             all.push(Outgoing::Message(
                 parent,
                 Arc::new(Message { id, sent_at: time, body, lender: None }),

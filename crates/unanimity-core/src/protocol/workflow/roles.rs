@@ -131,7 +131,7 @@ impl Workflow {
                 let is_undone = call.undone_by.is_some() || call.scheduled.undoes.is_some();
                 call.scheduled.target.is_compensable && (is_open || call.has_effect() && !is_undone)
             });
-        let sent_at = history.message(CANCEL_ID).map(|it| it.sent_at).unwrap_or_default();
+        let sent_at = history.message(CANCEL_ID).map_or_default(|it| it.sent_at);
         (!needs_code).then_some((reason, sent_at))
     }
 

@@ -104,7 +104,7 @@ impl Workflow {
             return if self.has_code() { status } else { self.status_without_code(status) };
         }
         let (parked, more_parked) = self.parked_calls();
-        let topics = self.function.wait().map(|wait| wait.topics.as_slice()).unwrap_or_default();
+        let topics = self.function.wait().map_or_default(|wait| wait.topics.as_slice());
         let (state, problem) = self.state_and_problem(parked.first());
         let (message, trouble) = problem.unzip();
         let name = |call: CallNumber| Some(self.target_of(call)?.name.clone());

@@ -581,7 +581,7 @@ fn operation(words: &str, kind: Kind) -> Value {
         ("type".into(), Value::from("do")),
     ];
     let compensation = Value::Map(vec![("type".into(), Value::from("undo"))]);
-    let mut undo = Some(compensation).filter(|_| kind == Kind::Saga);
+    let mut undo = (kind == Kind::Saga).then_some(compensation);
     for word in traits {
         let (word, value) = word.split_once('=').unwrap_or((word, ""));
         let whole = || Value::Int(value.parse().expect("a whole number"));

@@ -122,7 +122,7 @@ impl Barrier {
             let message = format!("the operations '{one}' and '{two}' hash to the same file name");
             return Err(io::Error::other(message));
         }
-        Ok(found.map(|found| found.state).unwrap_or_default())
+        Ok(found.map_or_default(|found| found.state))
     }
 
     /// Atomically writes the rows and the change to the key, if there is one.

@@ -322,7 +322,7 @@ impl Dialect for MySql {
         ids: &[CoordinationId],
         ended: Option<&[EndedCoordination]>,
     ) -> Result<(), String> {
-        let mut rows = ended.map(|ended| step::clear(scope, ended)).unwrap_or_default();
+        let mut rows = ended.map_or_default(|ended| step::clear(scope, ended));
         if store.dialect.usage != LastResourceUse::Never {
             let cluster = text::literal(scope.cluster.as_str());
             let condition = if ended.is_some() { "" } else { "AND decision = 'COMMIT'" };

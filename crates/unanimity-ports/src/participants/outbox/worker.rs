@@ -321,7 +321,7 @@ impl<S: OutboxSession> Scanner<'_, S> {
             let released = claimed.rows.iter().map(|row| row.position).collect();
             self.session.settle(&Settlement { released, ..Settlement::default() }).await?;
             for row in &claimed.rows {
-                let keys = row.request().as_ref().map(keys_of).unwrap_or_default();
+                let keys = row.request().as_ref().map_or_default(keys_of);
                 if !keys.iter().any(|key| self.scan.blocked_keys.contains(key)) {
                     return Ok(true);
                 }
@@ -349,11 +349,11 @@ impl<S: OutboxSession> Scanner<'_, S> {
         let mut skipped = claimed.skipped.iter().peekable();
         for row in &claimed.rows {
             while let Some(earlier) = skipped.next_if(|it| it.position < row.position) {
-                batch.block(&earlier.request().as_ref().map(keys_of).unwrap_or_default());
+                batch.block(&earlier.request().as_ref().map_or_default(keys_of));
                 self.scan.passed.push(earlier.position);
             }
             let request = row.request();
-            let keys = request.as_ref().map(keys_of).unwrap_or_default();
+            let keys = request.as_ref().map_or_default(keys_of);
             if batch.may_submit(&keys).await {
                 batch.add(row.position, keys, self.submit(request, row.written_at));
             } else {

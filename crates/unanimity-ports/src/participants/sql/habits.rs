@@ -87,7 +87,7 @@ fn collection_in_list(
             && it.value.as_list().is_some_and(|items| items.len() == 1));
         count == Some(row.len()) && !is_one
     };
-    let whole = Some(values).filter(|_| many != Some(true)).filter(is_ambiguous);
+    let whole = (many != Some(true)).then_some(values).filter(is_ambiguous);
     let rows = parameters::rows(values).filter(|_| many != Some(false)).unwrap_or_default();
     let listed = found.iter().filter(|it| it.is_only_item).find(|it| {
         whole.iter().chain(&rows).any(|row| row.get(it.index).is_some_and(is_collection))

@@ -8,7 +8,7 @@ use crate::participants::markers::{Attempt, Expiry, Marker, Markers};
 
 /// What an INSERT adds to its columns and to its values, in order to fill the column `attempt`.
 pub fn attempt_column(attempt: Option<Attempt>) -> (&'static str, String) {
-    attempt.map(|it| (", attempt", format!(", {}", it.time().0))).unwrap_or_default()
+    attempt.map_or_default(|it| (", attempt", format!(", {}", it.time().0)))
 }
 
 /// The part of the dialect `D` that implements [`Markers`].

@@ -419,7 +419,7 @@ fn summary(mut failures: Vec<(&Host, ServerError)>) -> ServerError {
     let message = texts.collect::<Vec<_>>().join("; ");
     let is_explained = failures.iter().any(|(_, error)| error.is_explained);
     let full = failures.into_iter().find(|(_, error)| error.is_full());
-    let code = full.map(|(_, error)| error.code).unwrap_or_default();
+    let code = full.map_or_default(|(_, error)| error.code);
     ServerError { code, is_explained, ..ServerError::of_connecting(message) }
 }
 

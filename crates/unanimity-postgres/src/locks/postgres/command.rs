@@ -307,7 +307,7 @@ impl Batch {
 /// The name of a wait on the server: `instance:number#owner@journal`. The owner and the journal are
 /// optional. With a journal, the lock outlives the session.
 pub(super) fn wait_name(instance: &str, WaitId(number): WaitId, request: &LockRequest) -> String {
-    let owner = request.owner.map(|it| format!("#{it}")).unwrap_or_default();
+    let owner = request.owner.map_or_default(|it| format!("#{it}"));
     match &request.journal {
         Some(journal) => format!("{instance}:{number}{owner}@{}", journal_tag(journal)),
         None => format!("{instance}:{number}{owner}"),

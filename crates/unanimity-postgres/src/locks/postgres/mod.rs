@@ -166,7 +166,9 @@ impl PostgresLockManager {
         let waiting = inner.state().wire.keeper.as_ref().and_then(|keeper| {
             keeper.call_of(requester).filter(|call| is_own(&call.requests()[0])).map(Deferred::wait)
         });
-        waiting.into_iter().for_each(|wait| self.cancel(wait));
+        if let Some(wait) = waiting {
+            self.cancel(wait);
+        }
         inner.step_kept(|state| {
             for lock_id in state.client.locks_of(requester) {
                 if state.client.lock(&lock_id).is_some_and(|held| is_own(&held.request)) {

@@ -279,7 +279,7 @@ impl KnownState {
     fn of(State { client, wire, .. }: &State) -> Self {
         Self {
             held: client.locks().map(|(lock_id, _)| lock_id.clone()).collect(),
-            unnamed: wire.keeper.as_ref().map(|keeper| keeper.unnamed()).unwrap_or_default(),
+            unnamed: wire.keeper.as_ref().map_or_default(|keeper| keeper.unnamed()),
             waiting: client.waits_in(Stage::Waiting),
             known: client.waits().map(|(number, _)| number).collect(),
             next_wait: client.next_wait(),

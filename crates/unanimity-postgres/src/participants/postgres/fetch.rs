@@ -106,7 +106,7 @@ pub(super) async fn rows(
     let casting = casting(text, &description);
     let session: &Session = lease.session();
     let client = &session.client;
-    let styles = casting.as_ref().map(|_| styles(&description)).unwrap_or_default();
+    let styles = casting.as_ref().map_or_default(|_| styles(&description));
     let values = with_types(&bound, &description.declared);
     let requests: Vec<Request<'_, Vec<Row>>> = vec![
         Box::pin(async {

@@ -63,7 +63,7 @@ pub(super) fn may_choose_modes(statement: &str) -> bool {
 fn leading_words(statement: &str) -> (String, String) {
     let all = tokens(statement, Syntax::Postgres).filter(|token| !token.is(&[";", "("]));
     let mut words = all.take_while(|token| token.kind == Kind::Word);
-    let mut next = || words.next().map(|word| word.text.to_lowercase()).unwrap_or_default();
+    let mut next = || words.next().map_or_default(|word| word.text.to_lowercase());
     (next(), next())
 }
 

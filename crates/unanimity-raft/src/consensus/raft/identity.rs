@@ -90,7 +90,7 @@ impl Identity {
         &self,
         folder: &Path,
     ) -> Result<BTreeMap<String, Incarnation>, RaftError> {
-        Ok(self.read(folder)?.map(|found| found.first_contacts).unwrap_or_default())
+        Ok(self.read(folder)?.map_or_default(|found| found.first_contacts))
     }
 
     pub(super) fn add_first_contact(

@@ -273,6 +273,7 @@ fn send_part(sender: &mpsc::Sender<ArchiveRows>, part: ArchiveRows) -> bool {
 type CallError<E> = RPCError<Number, Member, OpenraftError<Number, E>>;
 
 impl Link {
+    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
     async fn append(
         self: Arc<Self>,
         rpc: AppendEntriesRequest<Types>,
@@ -284,6 +285,7 @@ impl Link {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
     async fn call<E: std::error::Error>(
         &self,
         request: Request,

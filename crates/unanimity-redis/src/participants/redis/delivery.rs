@@ -38,7 +38,7 @@ pub(super) async fn deliver(
     if script == Script::Abort {
         script_call.text(ABORT_MARKER_SECONDS);
     } else {
-        script_call.text(call.attempt.map(|it| markers::score(it.time())).unwrap_or_default());
+        script_call.text(call.attempt.map_or_default(|it| markers::score(it.time())));
     }
     let by = deadline(call.timeout);
     let words = run_with_retry(inner, &script_call, by).await.map_err(CallError::message)?;

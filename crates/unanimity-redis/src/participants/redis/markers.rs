@@ -46,10 +46,10 @@ async fn list(
     let items = answer.as_sequence().unwrap_or_default().iter();
     let flat: Vec<_> =
         items.flat_map(|it| it.as_sequence().unwrap_or(std::slice::from_ref(it))).collect();
-    let marker = |pair: &[&redis::Value]| {
-        Some(Marker::new(CoordinationId::new(text_of(pair[0])?).ok()?, time_of(pair[1])?))
+    let marker = |[id, time]: &[&redis::Value; 2]| {
+        Some(Marker::new(CoordinationId::new(text_of(id)?).ok()?, time_of(time)?))
     };
-    Ok(flat.chunks_exact(2).filter_map(marker).collect())
+    Ok(flat.as_chunks().0.iter().filter_map(marker).collect())
 }
 
 async fn find(inner: &Inner, scope: &Scope, id: CoordinationId) -> Result<Option<Marker>, String> {

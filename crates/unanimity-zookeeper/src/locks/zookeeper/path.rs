@@ -119,7 +119,7 @@ impl ChildName {
         tag: &str,
         before: Option<u32>,
     ) -> String {
-        let position = before.map(|before| format!("u{before}")).unwrap_or_default();
+        let position = before.map_or_default(|before| format!("u{before}"));
         format!("{}{position}-{requester_hash}-{tag}-", mode_letters(mode))
     }
 

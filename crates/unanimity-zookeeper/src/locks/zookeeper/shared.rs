@@ -138,7 +138,7 @@ impl SharedManager {
     }
 
     pub(super) fn next_tag(&self, owner: Option<LockOwner>) -> String {
-        let owner = owner.map(|it| it.to_string()).unwrap_or_default();
+        let owner = owner.map_or_default(|it| it.to_string());
         format!("{}{:x}{owner}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
     }
 

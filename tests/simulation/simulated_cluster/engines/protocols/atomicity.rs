@@ -137,7 +137,7 @@ impl Model {
     pub(super) fn check_atomicity_of(&self, request: &CoordinationRequest) -> Verdict {
         let (id, row) = (&request.id, self.row(&request.id));
         let decision = row.as_deref().and_then(rows::decision);
-        let heuristics = row.as_deref().map(rows::heuristics).unwrap_or_default();
+        let heuristics = row.as_deref().map_or_default(rows::heuristics);
         let has_writer = self.has_writer(request);
         let state = self.state();
         let is_resolved = state.resolved.contains(id);

@@ -124,7 +124,7 @@ impl Model {
 impl Participant for Port {
     fn abilities(&self) -> Abilities {
         let state = self.model.state();
-        state.stores.get(self.link.server.name).map(|it| it.abilities).unwrap_or_default()
+        state.stores.get(self.link.server.name).map_or_default(|it| it.abilities)
     }
 
     fn missing_for(&self, kind: CoordinationType) -> Option<&'static str> {

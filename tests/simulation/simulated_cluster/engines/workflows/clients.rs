@@ -109,7 +109,7 @@ impl Workflows {
             }
             let process = self.network.below(world.processes.len());
             self.send_messages(world, (process, id), row.is_some());
-            let status = row.map(|row| status(&row)).unwrap_or_default();
+            let status = row.map_or_default(|row| status(&row));
             if status.state != RunState::Parked || !self.network.chance(15) {
                 continue;
             }

@@ -38,7 +38,7 @@ impl Coordination {
         };
         let status = self.run_status();
         let facts = RunFacts {
-            reported: status.map(|it| it.state).unwrap_or_default(),
+            reported: status.map_or_default(|it| it.state),
             end: self.ended_at().and_then(|_| self.inactive_state()),
             is_joined: status.is_some_and(|it| it.joined.is_some()),
             // A dispatcher is never aborted, and may have very many records.

@@ -70,7 +70,7 @@ impl DroppedWork {
             "more than {ITEMS_MAX} items of dropped work were not dismissed, so those up to this \
              time are no longer listed; their transactions and runs still show them"
         );
-        let sent_at = oldest.last().map(|it| it.sent_at).unwrap_or_default();
+        let sent_at = oldest.last().map_or_default(|it| it.sent_at);
         self.items.insert(OLDER_ID.into(), item(OLDER_ID.into(), why, Vec::new(), sent_at));
     }
 }

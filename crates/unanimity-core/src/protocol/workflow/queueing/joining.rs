@@ -142,7 +142,7 @@ impl Workflow {
             return;
         }
         let request = Arc::clone(&self.assignment.request);
-        let sent_at = request.incarnation().map(Timestamp).unwrap_or_default();
+        let sent_at = request.incarnation().map_or_default(Timestamp);
         let all = request.metadata.get(MESSAGES_KEY).and_then(Value::as_list).unwrap_or_default();
         let missing = all.iter().skip(self.history.imported.len());
         for message in missing.filter_map(|it| message_of(it, sent_at)) {

@@ -207,7 +207,7 @@ fn earlier_call(
         former_digests: former.filter(|it| **it != digest).cloned().collect(),
         arguments: Some(arguments).filter(|it| it.json_size_bound() <= ARGUMENT_BYTES_MAX),
         made_at: continued.map_or(call.scheduled.at, |it| it.made_at),
-        completion: Some(completion).filter(|_| fate != Fate::Compensated || !call.has_succeeded()),
+        completion: (fate != Fate::Compensated || !call.has_succeeded()).then_some(completion),
         is_lasting: is_opaque || fate == Fate::Reused && is_once,
         is_abandoned: reused.map_or(is_abandoned, |it| it.is_abandoned),
         is_fatal: reused.is_some_and(|it| it.is_fatal),

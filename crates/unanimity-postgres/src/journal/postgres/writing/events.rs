@@ -120,7 +120,7 @@ impl<'a> EventColumns<'a> {
 
     /// Decodes the function's result, which has two numbers per coordination.
     pub(crate) fn answers(&self, numbers: &[i64]) -> Result<Vec<(CoordinationId, Answer)>> {
-        let pairs = numbers.chunks_exact(2).map(|pair| self.answer(pair[0], pair[1]));
+        let pairs = numbers.as_chunks::<2>().0.iter().map(|pair| self.answer(pair[0], pair[1]));
         let answers = self.ids.iter().map(|id| (*id).clone()).zip(pairs);
         answers.map(|(id, answer)| Ok((id, answer?))).collect()
     }

@@ -18,6 +18,7 @@ use crate::locks::postgres::command::wait_name;
 use crate::locks::postgres::connection::{Connection, QueryError};
 use crate::locks::postgres::shared::{Inner, State};
 use crate::locks::{Grant, LockId, RequesterId, ResourceId, WaitId};
+use crate::model::ids::CoordinationId;
 use crate::model::lock::lease_end;
 use crate::protocol::kept_locks::{Finding, Lock, Tenure};
 use crate::protocol::lock_client::Held;
@@ -88,7 +89,7 @@ impl Name {
             "resource": grant.resource.as_str(),
             "wait": wait_name(instance, held.data, request),
             "requester": request.requester.as_str(),
-            "coordination": request.coordination.as_ref().map(|id| id.as_str()),
+            "coordination": request.coordination.as_ref().map(CoordinationId::as_str),
             "loan_token": grant.fencing_token,
             "at_us": grant.acquired_at.0,
             "since_us": request.working_since.unwrap_or(grant.acquired_at).0.max(0),

@@ -70,7 +70,7 @@ impl Remote {
         Self {
             options,
             network,
-            birth: birth.map(OnceLock::from).unwrap_or_default(),
+            birth: birth.map_or_default(OnceLock::from),
             target: watch::Sender::new(None),
             known: Mutex::default(),
             recent: Mutex::default(),

@@ -106,6 +106,7 @@ impl LogStore {
     }
 
     /// Waits until a stored snapshot covers everything up to `id`.
+    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
     async fn wait_until_covered(&self, id: LogId) -> Result<(), StorageError> {
         let Some(mut covered) = self.covered.clone() else { return Ok(()) };
         let ended = || "this node's snapshot store was closed".to_owned();

@@ -171,7 +171,7 @@ impl Applied {
 
     /// Removes the pending calls. Returns none if they have already completed.
     pub(in crate::consensus::raft) fn take_pending(&self) -> Vec<PendingCall> {
-        self.in_flight().take().map(|in_flight| in_flight.pending).unwrap_or_default()
+        self.in_flight().take().map_or_default(|in_flight| in_flight.pending)
     }
 
     /// Applies an entry and replies to its callers. After an error, the node must stop.

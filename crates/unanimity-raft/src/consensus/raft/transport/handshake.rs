@@ -147,7 +147,7 @@ impl Identity {
 
 /// This side's proof, which is empty if there is no secret.
 fn proof(secret: Option<&Secret>, role: Role, transcript: &[u8]) -> Vec<u8> {
-    secret.map(|secret| secret.proof(role, transcript).to_vec()).unwrap_or_default()
+    secret.map_or_default(|secret| secret.proof(role, transcript).to_vec())
 }
 
 /// Finds the secret that the peer's proof was made with.

@@ -116,7 +116,7 @@ impl KeptNode {
     /// The path of a node in this queue. Without a place, the server appends one.
     fn sibling(&self, holder: &str, tag: &str, place: Option<u32>) -> String {
         let prefix = ChildName::prefix(self.lock.mode, holder, tag, None);
-        let place = place.map(|place| format!("{place:010}")).unwrap_or_default();
+        let place = place.map_or_default(|place| format!("{place:010}"));
         format!("{}/{prefix}{place}", self.container)
     }
 

@@ -48,7 +48,7 @@ impl Driver {
         let notice = |sent| {
             let Outgoing::Message(_, message) = sent else { return None };
             let MessageBody::Notice { ticket, notice, .. } = &message.body else { return None };
-            Some((*ticket, notice.clone())).filter(|_| *notice != Notice::Accepted)
+            (*notice != Notice::Accepted).then(|| (*ticket, notice.clone()))
         };
         self.sent.drain(..).filter_map(notice).collect()
     }
