@@ -10,11 +10,11 @@ from time import monotonic
 import psycopg
 import pytest
 
-from faulty.commit_counts import LOCKS, MESSAGES, counting_server, on_server
+from faulty.commit_counts import MESSAGES, counting_server, on_server
 from operating.cli_process import run as command
 from servers.journal_databases import journal_database, journal_dsn
 from servers.postgres_cluster import PostgresCluster
-from unanimity import CoordinationService, InvalidRequest, durable
+from unanimity import CoordinationService, InvalidRequest, PostgresLockManager, durable
 from unanimity._engine import COMPACT_TOPIC
 from waiting import PATIENCE, until
 
@@ -90,7 +90,9 @@ async def test_commits_per_run_of_three_steps(counted, workflow, commits):
 @pytest.mark.parametrize(
     ("is_apart", "most", "fixed"), [(False, 12, 11), (True, 22, 13)], ids=["worker", "caller"]
 )
-async def test_write_transactions_per_message_to_a_joined_run(counted, is_apart, most, fixed):
+async def test_write_transactions_per_message_to_a_joined_run(
+    counted, postgres, is_apart, most, fixed
+):
     """No records share a commit, and each message is finished before the next one is sent."""
     database, has_joined, counts = journal_database(counted), defaultdict(asyncio.Event), []
 
@@ -112,9 +114,12 @@ async def test_write_transactions_per_message_to_a_joined_run(counted, is_apart,
 
     # No timer writes a record that can wait for the next one.
     config = {"performance": {"batch_size": 1, "batch_timeout_ms": 60_000}}
-    options = {"journal": counted.dsn(database), "config": config}
+    # The writes for kept locks depend on timers, so they go to another server.
+    locks = PostgresLockManager(journal_dsn(postgres))
+    options = {"journal": counted.dsn(database), "config": config, "lock_manager": locks}
     with psycopg.connect(counted.dsn(database), autocommit=True) as admin:
         async with (
+            locks,
             CoordinationService({}, workflows=[chat], **options) as worker,
             CoordinationService({}, workflows=[], **options) as caller,
         ):
@@ -129,13 +134,12 @@ async def test_write_transactions_per_message_to_a_joined_run(counted, is_apart,
                 has_joined[number].set()
                 await until(partial(is_finished, number))
     costs = [after - before for before, after in pairwise(counts[2:])]
-    assert min(it["commits"] - it[LOCKS] for it in costs) <= most, costs
+    assert min(it["commits"] for it in costs) <= most, costs
     # A message needs a separate commit if its receiver is busy, and notifications merge if the
     # server is. The protocol alone limits the number of the other commits.
     total = counts[-1] - counts[2]
-    others = total["commits"] - sum(total[it] for it in (LOCKS, *MESSAGES, "count(pg_notify"))
+    others = total["commits"] - sum(total[it] for it in (*MESSAGES, "count(pg_notify"))
     assert round(others / len(costs)) <= fixed, total
-    assert round(total[LOCKS] / len(costs)) <= 2, total
     sql = "SELECT body FROM workflow_records WHERE kind = 'history' AND body ~ '\"settled\"'"
     batches = [json.loads(body) for (body,) in counted.query(database, sql)]
     assert len(batches) == 24

@@ -544,7 +544,8 @@ class Raises(SpanProcessor):
 def test_a_processor_that_raises_changes_no_outcome(
     when: str, make_service: Make, spans: Spans, caplog: pytest.LogCaptureFixture
 ) -> None:
-    spans.provider.add_span_processor(Raises(when))
+    # The SDK catches the errors of processors that are added to its own.
+    spans.provider._active_span_processor = Raises(when)
 
     async def scenario() -> None:
         async with make_service({"left": Ledger("left")}, config=ALWAYS) as service:

@@ -7,10 +7,9 @@ import psycopg
 from servers.postgres_cluster import PostgresCluster
 
 HEARTBEATS = ("UPDATE bus_sessions", "UPDATE lock_sessions", "INSERT INTO journal_instances")
-LOCKS = "FROM unanimity_lock_batch"
 # The statements that append only to the inbox of a run, or to the tail of a queue.
 MESSAGES = ("WITH run_records AS", "SELECT ARRAY(SELECT unanimity_journal_append_to_queue")
-WORDS = ("bus_publish", "bus_turn", "UPDATE bus_sessions", "count(pg_notify", LOCKS, *MESSAGES)
+WORDS = ("bus_publish", "bus_turn", "UPDATE bus_sessions", "count(pg_notify", *MESSAGES)
 
 
 def counting_server():
