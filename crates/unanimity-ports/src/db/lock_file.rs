@@ -204,7 +204,6 @@ mod tests {
     use std::mem::ManuallyDrop;
     use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
-    use nix::libc;
     use tempfile::NamedTempFile;
 
     use super::*;

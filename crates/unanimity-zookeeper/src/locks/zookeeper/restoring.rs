@@ -1,8 +1,9 @@
 //! Locks the keys of open coordinations again after the ensemble has lost its data.
 //!
-//! A new session compares the lock root with the one that the manager knows. If it is another, or is
-//! missing, the engines list the locks of their journals, which become orphaned locks. Invariant:
-//! until then, this manager requests only the locks of coordinations that are already in a journal.
+//! A new session compares the lock root with the one that the manager knows. If it is another, or
+//! is missing, the engines list the locks of their journals, which become orphaned locks.
+//! Invariant: until then, this manager requests only the locks of coordinations that are already in
+//! a journal.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
