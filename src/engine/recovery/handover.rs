@@ -6,8 +6,8 @@
 //! if its process had exited. This process readopts it only if no other has done so for a few
 //! seconds, and keeps it longer each time.
 //!
-//! Detects workflow runs and parked coordinations that another process has taken over, and messages
-//! that the journal has failed to announce.
+//! Detects workflow runs, choreographed sagas and parked coordinations that another process has
+//! taken over, and messages that the journal has failed to announce.
 //! A replaced owner normally finds out when it writes its next record. These coordinations write
 //! none while they wait, so a process that was paused would keep them forever. Invariant: a
 //! coordination is dropped only if the journal has another owner or a higher epoch for it, or has
@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use crate::journal::{JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
+use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
 use crate::protocol::Input;
 use crate::protocol::retry::{Backoff, Delays};
@@ -136,8 +137,8 @@ impl EngineState {
         self.owner_reads.at = Some(now);
         let is_old = |entry: &Entry| now.since(entry.machine.began_at()) >= INTERVAL;
         let mut keys = self.table.keys_where(|entry| is_old(entry) && writes_no_records(entry));
-        let parked =
-            self.table.entries().filter(|entry| is_parked(entry) && !writes_no_records(entry));
+        let is_due = |it: &&Entry| is_parked(it) || is_on_route(it) && is_old(it);
+        let parked = self.table.entries().filter(is_due).filter(|it| !writes_no_records(it));
         let (silent_count, first) = (keys.len(), self.owner_reads.next_parked);
         let parked = parked.skip(first).take(BATCH_SIZE);
         keys.extend(parked.filter_map(|entry| self.table.recorded(entry.id())));
@@ -149,9 +150,10 @@ impl EngineState {
     /// Drops a coordination that has a new owner. After an error, the next round polls again.
     fn owner_polled(&mut self, core: &Core, key: SlotKey, owner: Owner) {
         let Some(entry) = self.table.get(key) else { return };
+        let is_silent = writes_no_records(entry) || is_parked(entry) || is_on_route(entry);
         match owner {
-            Owner::Other if writes_no_records(entry) || is_parked(entry) => self.deposed(core, key),
-            Owner::Absent if writes_no_records(entry) || is_parked(entry) => {
+            Owner::Other if is_silent => self.deposed(core, key),
+            Owner::Absent if is_silent => {
                 // It was taken over and removed, unless the journal now reports a loss.
                 let depose = move |core: &Arc<Core>, probed: Result<(), JournalError>| {
                     if probed.is_ok() {
@@ -251,6 +253,13 @@ fn is_parked(entry: &Entry) -> bool {
         && entry.machine.is_quiet()
         && !Bug::OvertakesReplaced.is_planted();
     (entry.machine.is_parked() || is_queued) && !entry.progress.is_waiting()
+}
+
+/// Whether this is a choreographed saga that waits for its outcome, which goes to its new owner.
+fn is_on_route(entry: &Entry) -> bool {
+    entry.machine.request().kind == CoordinationType::SagaChoreography
+        && entry.is_recorded()
+        && !entry.progress.is_waiting()
 }
 
 /// Whether this is a workflow run, which writes no record while it waits.
