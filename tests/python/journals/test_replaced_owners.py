@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -17,7 +18,7 @@ from servers.journal_databases import journal_dsn
 from unanimity import CoordinationService, CoordinationType, OperationResult
 from unanimity._coordination.internals import Internals
 from unanimity._engine import Coordinator
-from waiting import until, wait_until_stopped
+from waiting import PATIENCE, until, wait_until_stopped
 
 KINDS = ["TWO_PHASE_COMMIT", "SAGA_ORCHESTRATION", "EVENTUAL_CONSISTENCY"]
 
@@ -67,7 +68,11 @@ CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
 CREATE TRIGGER hold BEFORE INSERT ON coordination_transactions FOR EACH ROW EXECUTE FUNCTION hold();
 SELECT pg_advisory_lock(7)
 """
-LOCKS = "FROM pg_locks WHERE locktype = 'advisory' AND objid = 7"
+ADVISORY = (
+    "FROM pg_locks WHERE locktype = 'advisory' "
+    "AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+)
+LOCKS = f"{ADVISORY} AND objid = 7"
 
 
 async def freeze_in_begin(journal, kind):
@@ -97,6 +102,38 @@ async def freeze_before_effect(journal, kind):
     async with CoordinationService({"left": store}, journal=journal, config=SHORT) as service:
         await service.coordinate_transaction(change(kind, "old"))
     print(store.calls[1:], flush=True)
+
+
+async def freeze_on_route(journal):
+    store = Steps("left")
+    async with CoordinationService({"left": store}, journal=journal) as service:
+        saga = change("SAGA_CHOREOGRAPHY", "old")
+        saga.operations[0]["compensation"], saga.timeout_seconds = True, 5
+        # The first saga creates the tables of the bus.
+        await service.coordinate_transaction(replace(saga, coordination_id="first"))
+        store.calls.clear()
+        store.gate = asyncio.Event()
+        caller = asyncio.create_task(service.coordinate_transaction(saga))
+        await until(lambda: store.calls)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        store.gate.set()
+        await caller
+
+        async def is_idle():
+            return not await service.list_active_coordinations()
+
+        await until(is_idle, seconds=30)
+        print("idle", flush=True)
+
+
+async def freeze_in_migration(journal):
+    with psycopg.connect(journal, autocommit=True) as operator:
+        key = "hashtextextended('unanimity_journal_schema', 0)"
+        operator.execute(f"SELECT pg_advisory_lock({key})")
+        starting = asyncio.create_task(CoordinationService({}, journal=journal).start())
+        await until(lambda: operator.execute(f"SELECT {ADVISORY} AND NOT granted").rowcount)
+        os.kill(os.getpid(), signal.SIGSTOP)
+    await starting
 
 
 async def freeze_in_erasure(journal):
@@ -164,6 +201,28 @@ async def test_a_replaced_owner_changes_no_store_once_its_request_is_removed(pos
             await until(lambda: Internals(service).remove_finished(0))
             await until(lambda: time.monotonic() > stopped_at + 6.5, "the end of the retention")
             assert await resume(process) == "[]"
+
+
+@pytest.mark.long
+async def test_a_replaced_owner_drops_a_choreographed_saga_that_was_removed(postgres):
+    journal = journal_dsn(postgres)
+    with frozen("freeze_on_route", journal) as process:
+        async with CoordinationService({"left": Steps("left")}, journal=journal) as service:
+            await service.wait_for("reused")
+            await until(lambda: Internals(service).remove_finished(0))
+            assert await resume(process) == "idle"
+
+
+@pytest.mark.long
+async def test_a_process_that_froze_in_a_migration_does_not_block_the_others(postgres):
+    journal = journal_dsn(postgres)
+    with frozen("freeze_in_migration", journal):
+        with psycopg.connect(journal) as operator:
+            held = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT FROM pg_locks%'"
+            operator.execute(f"SELECT pg_terminate_backend(pid) {ADVISORY} AND pid IN ({held})")
+        service = CoordinationService({}, journal=journal)
+        await asyncio.wait_for(service.start(), PATIENCE)
+        await service.close()
 
 
 @pytest.mark.long

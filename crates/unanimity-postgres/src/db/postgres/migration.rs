@@ -385,10 +385,13 @@ async fn is_applied(client: &Client, addition: &Addition) -> Result<bool, Server
     client.is_true(&format!("SELECT {}", addition.is_applied)).await
 }
 
+/// A process that freezes in a migration must not keep the others from starting.
+const IDLE_LIMIT: &str = "SET LOCAL idle_in_transaction_session_timeout = '30s'";
+
 async fn add_in_transaction(client: &Client, addition: &Addition) -> Result<(), ServerError> {
     let (wait, table) = (LOCK_WAIT.as_millis(), addition.table);
     let begin = format!(
-        "SET LOCAL lock_timeout = {wait}; \
+        "{IDLE_LIMIT}; SET LOCAL lock_timeout = {wait}; \
          SELECT pg_advisory_xact_lock(hashtextextended('unanimity addition {table}', 0))"
     );
     client.begin(client.modes, &begin, None).await?;
@@ -456,7 +459,9 @@ async fn lock_schemas(client: &Client, schemas: &[&Schema]) -> Result<Client, Se
     let locks = schemas.iter().map(lock).collect::<Vec<_>>().join(", ");
     // The backend refreshes its cache of the catalog only when it locks a table. Otherwise it would
     // miss the tables that the previous holder has created.
-    let sql = format!("SET LOCAL lock_timeout = 0; SELECT {locks}; SELECT FROM pg_class LIMIT 0");
+    let sql = format!(
+        "{IDLE_LIMIT}; SET LOCAL lock_timeout = 0; SELECT {locks}; SELECT FROM pg_class LIMIT 0"
+    );
     let locked = client.separate();
     locked.begin(locked.modes, &sql, None).await?;
     Ok(locked)
