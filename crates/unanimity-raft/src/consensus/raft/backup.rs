@@ -11,12 +11,12 @@
 mod file;
 mod stream;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
-use openraft::{CommittedLeaderId, LogId, RaftLogReader as _};
+use openraft::RaftLogReader as _;
+use openraft::storage::RaftLogStorage as _;
 
 pub use self::file::{BackupFacts, BackupFile};
 pub(super) use self::stream::{BackupStream, next_part};
@@ -28,7 +28,7 @@ use super::node::Inner;
 use super::options::RaftOptions;
 use super::state_machine::{Applied, Metadata, StateMachine};
 use super::transport::PeerAddress;
-use super::types::{Member, Membership, Number, StoredMembership, Vote, number};
+use super::types::{Member, Number, StoredMembership, Vote, log_id, number};
 use crate::cluster::ClusterError;
 use crate::db::private;
 use crate::model::ids::InstanceId;
@@ -107,17 +107,14 @@ impl ClusterBackup {
         }
         let nodes: BTreeMap<Number, Member> =
             members.iter().map(|node| (number(&node.id), Member::from(node))).collect();
-        let voters: BTreeSet<Number> = nodes.keys().copied().collect();
         let old = self.metadata.membership.membership().nodes().map(|(id, _)| *id);
         self.metadata.retired.extend(old);
-        self.metadata.retired.retain(|id| !voters.contains(id));
+        self.metadata.retired.retain(|id| !nodes.contains_key(id));
         let (term, index) = self.metadata.last.map_or((0, 0), |id| (id.leader_id.term, id.index));
         // This must be identical on every node.
-        let leader = CommittedLeaderId::new(term + TERM_GAP, 0);
-        let last = LogId::new(leader, index + RESTORE_GAP);
+        let last = log_id(term + TERM_GAP, 0, index + RESTORE_GAP);
         self.metadata.last = Some(last);
-        self.metadata.membership =
-            StoredMembership::new(Some(last), Membership::new(vec![voters], nodes));
+        self.metadata.membership = StoredMembership::new(Some(last), nodes.into());
 
         self.replica.mark_restored(last.index.cast_signed());
         private::make_folder(data_dir, None).map_err(|error| RaftError::io(data_dir, error))?;
@@ -145,12 +142,12 @@ fn data_dir_of(options: &RaftOptions) -> Result<&Path, RaftError> {
 
 async fn read_folder(data_dir: &Path, log: &mut LogStore) -> Result<Arc<Applied>, RaftError> {
     let instance = InstanceId::new("backup").expect("a valid id");
-    let mut state = StateMachine::open(Some(data_dir), instance)?;
-    let through = state.covered().borrow().through;
-    log.check_snapshot(through).map_err(|reason| RaftError::data(data_dir, reason))?;
-    let failed = |error: super::types::StorageError| RaftError::Stopped(error.to_string());
-    let first = through.map_or(0, |id| id.index + 1);
-    let entries = log.try_get_log_entries(first..).await.map_err(failed)?;
-    state.apply(entries).await.map_err(failed)?;
+    let state = StateMachine::open(Some(data_dir), instance)?;
+    let through = state.last_applied();
+    log.follow_snapshot(through).map_err(|reason| RaftError::data(data_dir, reason))?;
+    let entries = log.try_get_log_entries(through.map_or(0, |id| id.index + 1)..).await;
+    for entry in entries.map_err(|error| RaftError::io(data_dir, error))? {
+        state.apply_one(entry).map_err(RaftError::Stopped)?;
+    }
     Ok(Arc::clone(state.applied()))
 }

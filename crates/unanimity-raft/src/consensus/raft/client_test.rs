@@ -98,9 +98,10 @@ async fn messages_between_nodes_are_refused_from_clients() {
     let [own] = addresses(&["a"]).try_into().unwrap();
     let served = serve(&own, vec![own.clone()]).await;
     let client = super::transport::Client::new(None, security()).unwrap();
-    for request in
-        [super::message::Request::Elect.encode(super::message::Route::default()), b"noise".to_vec()]
-    {
+    for request in [
+        super::message::Request::Survey.encode(super::message::Route::default()),
+        b"noise".to_vec(),
+    ] {
         let answer = client.call(&own, request, BOUND).await.unwrap();
         let text = String::from_utf8_lossy(&answer).into_owned();
         assert!(text.contains("Refused"), "{text}");

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, pending, ready};
-use openraft::raft::AppendEntriesResponse;
 
 use super::message;
 use super::node::{State, read_index};
@@ -341,6 +340,33 @@ async fn a_lagging_node_receives_a_snapshot_and_logs_stay_short() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_snapshot_of_several_parts_arrives_after_an_interruption() {
+    let cluster = Cluster::in_memory().of_three().await;
+    let leader = cluster.leader().await;
+    let (node, late) = (cluster.node(&leader), cluster.others(&leader)[0]);
+    cluster.net.isolate(late);
+    for number in 0..3 {
+        let (id, evidence) = (id(&format!("x{number}")), Value::Text("x".repeat(800_000).into()));
+        propose(node, vec![Command::Decide { id, decision: Commit, evidence }]).await.unwrap();
+    }
+    let last = *node.inner.applied.index().borrow();
+    wait(node, |metrics| metrics.purged.is_some_and(|id| id.index >= last)).await;
+    *cluster.net.time_per_byte.lock().unwrap() = Duration::from_nanos(100);
+    cluster.net.heal();
+    let has_part = async {
+        while cluster.node(late).inner.partial_snapshot.lock().unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(BOUND, has_part).await.expect("it hangs");
+    // As if the node had restarted.
+    *cluster.node(late).inner.partial_snapshot.lock().unwrap() = None;
+    level(cluster.node(late), node).await;
+    assert_eq!(read(cluster.node(late), "x0").await.unwrap().unwrap().decision, Commit);
+    cluster.close().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn nodes_are_added_and_removed_and_ids_are_never_reused() {
     let mut cluster = Cluster::on_disk();
     cluster.start("a", &["a"]).await;
@@ -575,7 +601,7 @@ async fn issue_5_a_leader_whose_entry_was_replaced_by_a_snapshot_writes_when_it_
     let cluster = cluster.of_three().await;
     let old = cluster.isolate_leader().await;
     let node = Arc::clone(cluster.node(&old));
-    let log = node.inner.raft.metrics().borrow().last_log_index;
+    let log = node.inner.metrics().last_log_index;
     let lost = {
         let node = Arc::clone(&node);
         tokio::spawn(async move { decided(&node, "lost", Commit).await })
@@ -603,38 +629,61 @@ async fn issue_5_a_leader_whose_entry_was_replaced_by_a_snapshot_writes_when_it_
     cluster.close().await;
 }
 
-/// A restarted leader resumes without an election, and openraft lets it read up to the last commit
-/// marker in its log.
+/// A restarted leader leads again at once, but its log lacks the last commit marker.
 #[tokio::test(start_paused = true)]
 async fn issue_5_a_restarted_leader_reads_what_it_has_acknowledged() {
     let mut cluster = Cluster::on_disk();
     // The other nodes must not hold an election before it is back.
     cluster.election_timeout = Duration::from_secs(5);
     let mut cluster = cluster.of_three().await;
-    let mut count = 0;
     for number in 0..10 {
         let (name, old) = (format!("{number}"), cluster.leader().await);
         assert_eq!(decided(cluster.node(&old), &name, Commit).await, Ok(Commit));
         let acknowledged = *cluster.node(&old).inner.applied.index().borrow();
         cluster.node(&old).inner.log.lose_mark();
         cluster.crash(&old).await;
-        // Keep the other nodes from reporting the commit index immediately.
-        cluster.net.isolate(&old);
         let node = cluster.start(&old, &["a", "b", "c"]).await;
-        // Let its tasks run, so that it resumes its leadership.
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        cluster.net.heal();
-        if node.inner.is_leader()
-            && let Ok(index) = read_index(&node.inner).await
-        {
-            count += 1;
-            assert!(
-                index >= acknowledged,
-                "it reads up to {index}, and acknowledged {acknowledged}"
-            );
-        }
+        let leads = wait(&node, |metrics| metrics.state.is_leader());
+        tokio::time::timeout(cluster.election_timeout / 10, leads).await.expect("it leads again");
+        let index = read_index(&node.inner).await.unwrap();
+        assert!(index >= acknowledged, "it reads up to {index}, and acknowledged {acknowledged}");
     }
-    assert!(count > 0, "it never led on");
+    cluster.close().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_leader_does_not_depose_its_successor() {
+    let mut cluster = Cluster::on_disk().of_three().await;
+    // In some round, the old leader has the higher number, and so the higher vote in the next term.
+    for _ in 0..4 {
+        let old = cluster.leader().await;
+        cluster.crash(&old).await;
+        let new = cluster.leader().await;
+        let vote = cluster.node(&new).inner.vote().leader_id;
+        cluster.start(&old, &["a", "b", "c"]).await;
+        tokio::time::sleep(cluster.election_timeout * 5).await;
+        assert!(cluster.nodes.values().all(|node| node.inner.vote().leader_id == vote));
+    }
+    cluster.close().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_continues_as_soon_as_its_majority_is_back() {
+    let mut cluster = Cluster::on_disk().of_three().await;
+    let leader = cluster.leader().await;
+    let (node, listener) = (Arc::clone(cluster.node(&leader)), Arc::new(Recorder::default()));
+    assert_eq!(decided(&node, "before", Commit).await, Ok(Commit));
+    node.listen(listener.clone());
+    let others: Vec<String> = cluster.others(&leader).into_iter().map(str::to_owned).collect();
+    for id in &others {
+        level(cluster.node(id), &node).await;
+        cluster.crash(id).await;
+    }
+    listener.hears(false).await;
+    cluster.start(&others[0], &["a", "b", "c"]).await;
+    let soon = cluster.election_timeout / 2;
+    tokio::time::timeout(soon, listener.hears(true)).await.expect("it needs no election");
+    assert_eq!(decided(&node, "after", Commit).await, Ok(Commit));
     cluster.close().await;
 }
 
@@ -655,7 +704,7 @@ struct Follower(Option<Vote>);
 impl Handler for Follower {
     fn handle(&self, _: String, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         let Some(vote) = self.0 else { return pending().boxed() };
-        ready(message::Answer::Append(Ok(AppendEntriesResponse::HigherVote(vote))).encode()).boxed()
+        ready(message::Answer::Append(message::Appended::HigherVote(vote)).encode()).boxed()
     }
 
     fn handle_client(&self, _: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {

@@ -1,7 +1,6 @@
 //! Membership changes: adding and removing nodes, and transferring leadership.
 //!
-//! Any node accepts a request, and the leader executes it. Openraft 0.9 has no leadership transfer,
-//! so this file implements one. Invariants:
+//! Any node accepts a request, and the leader executes it. Invariants:
 //! - A node becomes a voter only after it has caught up.
 //! - A removed node's id is rejected permanently, because promises made under that id may still be
 //!   relied on.
@@ -10,11 +9,6 @@
 //!   decisions.
 //! - A change that has started is completed, by the next leader if necessary.
 //! - Nothing is written during a leadership transfer, so no write is lost in it.
-//!
-//! To transfer leadership, the leader lets the target catch up, stops sending for 0.7 election
-//! timeouts, and tells it to start an election. The configured timeout is this time plus openraft's
-//! own (1.1 to 1.4 times the value). A leader that closes, or that cannot be called, needs no
-//! pause, because a majority of successors elects one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +16,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError};
+use openraft::metrics::RaftDataMetrics;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::RaftError;
@@ -30,7 +26,7 @@ use super::incarnation::Incarnation;
 use super::message::{Answer, MembershipError, Request};
 use super::node::{Inner, RaftNode, State};
 use super::transport::{PeerAddress, TransportError};
-use super::types::{Member, Metrics, Number, Payload, number};
+use super::types::{Member, Metrics, Number, Payload, Types, number};
 
 /// The lower bound of [`catch_up_max`].
 const CATCH_UP_MIN: Duration = Duration::from_secs(30);
@@ -42,7 +38,7 @@ pub enum Change {
     Add(PeerAddress),
     /// Removes a node. Its id can never be reused. Succeeds if the node has already been removed.
     Remove(String),
-    /// Makes another node the leader. Proposals are delayed by about one election timeout.
+    /// Makes another node the leader. Proposals wait until it has been elected.
     Transfer(String),
 }
 
@@ -64,7 +60,7 @@ impl RaftNode {
             return;
         }
         let mut server = inner.raft.server_metrics();
-        let mut is_member = std::pin::pin!(server.wait_for(|server| {
+        let mut is_member = std::pin::pin!(server.wait_until(|server| {
             server.membership_config.membership().get_node(&inner.me).is_some()
         }));
         // A member that has just restarted hears from its leader within this time.
@@ -151,19 +147,21 @@ fn impossible(reason: impl Into<String>) -> MembershipError {
     MembershipError::Impossible(reason.into())
 }
 
-type WriteError = OpenraftError<Number, ClientWriteError<Number, Member>>;
+type WriteError = OpenraftError<Types, ClientWriteError<Types>>;
 
 fn membership_error(error: WriteError) -> MembershipError {
     match error {
-        // Another change, or a new cluster's initial membership, may not be committed yet. Retry,
-        // just as when there is no leader.
+        // Another change, or a new leader's first entry, may not be committed yet. Retry, just as
+        // when there is no leader.
         OpenraftError::APIError(
             ClientWriteError::ForwardToLeader(_)
-            | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+            | ClientWriteError::LogEntryDiscarded(_)
+            | ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_)
+                | ChangeMembershipError::UncommittedLeaderLog(_),
+            ),
         ) => MembershipError::NotLeader,
-        OpenraftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            impossible(error.to_string())
-        }
+        OpenraftError::APIError(error) => impossible(error.to_string()),
         OpenraftError::Fatal(error) => MembershipError::NoAnswer(error.to_string()),
     }
 }
@@ -352,8 +350,8 @@ pub(super) async fn add(inner: &Inner, mut member: Member) -> Result<(), Members
 async fn catch_up(inner: &Inner, learner: Number) -> Result<(), MembershipError> {
     let mut data = inner.raft.data_metrics();
     loop {
-        let (began, last) = (Instant::now(), data.borrow().last_log);
-        let has_all = data.wait_for(|data| match &data.replication {
+        let (began, last) = (Instant::now(), data.borrow_watched().last_log);
+        let has_all = data.wait_until(|data| match &data.replication {
             Some(matched) => matched.get(&learner).is_some_and(|matched| *matched >= last),
             None => true,
         });
@@ -462,13 +460,11 @@ struct LeadershipTransfer<'a>(&'a Inner);
 
 impl Drop for LeadershipTransfer<'_> {
     fn drop(&mut self) {
-        self.0.raft.runtime_config().heartbeat(true);
         self.0.is_transferring.store(false, Ordering::SeqCst);
     }
 }
 
-/// Waits for the target to catch up, stops heartbeats until the other nodes are free to vote again,
-/// and asks the target to start an election.
+/// Waits for the target to catch up, and has it start an election.
 async fn transfer_to(
     inner: &Inner,
     target: Number,
@@ -479,54 +475,60 @@ async fn transfer_to(
         MembershipError::NoAnswer(format!("{reason}; this node may still be the leader"))
     };
     let mut data = inner.raft.data_metrics();
-    let caught_up = data.wait_for(|data| {
+    let caught_up = data.wait_until(|data| {
         let matched = data.replication.as_ref().and_then(|matched| matched.get(&target)).copied();
         data.replication.is_none() || matched.flatten() == data.last_log
     });
     if !timeout_at(until, caught_up).await.is_ok_and(|caught_up| caught_up.is_ok()) {
         return Err(failed("the target node did not catch up"));
     }
-    inner.raft.runtime_config().heartbeat(false);
-    // Wait longer than the lease, to allow for in-flight heartbeats.
-    sleep(inner.options.leader_lease() + inner.options.heartbeat_interval / 2).await;
     let member = members(metrics).remove(&target);
     let Some(address) = inner.peers.address_of(target, member.as_ref()) else {
         return Err(impossible("the target node has no known address"));
     };
-    let answer = inner.peers.probe(&address, Request::Elect, inner.options.election_timeout).await;
+    // Once a transfer has begun, only an election ends it.
+    let answer = inner.peers.probe(&address, Request::Hello, inner.options.election_timeout).await;
     answer.map_err(|error| failed(&error.to_string()))?;
+    yield_to(inner, target, inner.options.election_timeout).await;
     let mut server = inner.raft.server_metrics();
-    let leads = server.wait_for(|server| server.current_leader == Some(target));
+    let leads = server.wait_until(|server| server.current_leader == Some(target));
     match timeout_at(until, leads).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(failed("the target node did not win the election")),
     }
 }
 
-/// Stops writing, and returns a majority of other voters that have this leader's entire log. They
-/// are in the order in which [`start_elections`] must call them. `among` restricts the choice.
-pub(super) async fn successors(inner: &Inner, among: Option<&[Number]>) -> Vec<PeerAddress> {
-    let metrics = inner.metrics();
-    let (voters, members) = (voters(&metrics), members(&metrics));
-    let majority = voters.len() / 2 + 1;
-    if !inner.is_leader() || voters.len() <= majority {
-        return Vec::new();
+/// Stops writing, and chooses one of a majority of other voters that have this leader's entire log.
+/// `among` restricts that majority.
+pub(super) async fn successor(inner: &Inner, among: Option<&[Number]>) -> Option<Number> {
+    let mut others = voters(&inner.metrics());
+    let majority = others.len() / 2 + 1;
+    others.retain(|id| *id != inner.me && among.is_none_or(|it| it.contains(id)));
+    if !inner.is_leader() || others.len() < majority {
+        return None;
     }
     inner.is_transferring.store(true, Ordering::SeqCst);
-    let (mut data, mut current) = (inner.raft.data_metrics(), Vec::new());
-    let caught_up = data.wait_for(|data| {
+    let current = |data: &RaftDataMetrics<Types>| -> Vec<Number> {
         let all = data.replication.iter().flatten();
-        let others = all.filter(|(id, _)| **id != inner.me && voters.contains(id));
-        let others = others.filter(|(id, _)| among.is_none_or(|it| it.contains(id)));
-        current = others.filter(|(_, it)| **it == data.last_log).map(|(id, _)| *id).collect();
-        current.len() >= majority
-    });
+        all.filter(|(id, it)| others.contains(id) && **it == data.last_log)
+            .map(|(id, _)| *id)
+            .collect()
+    };
+    let mut data = inner.raft.data_metrics();
+    let caught_up = data.wait_until(|data| current(data).len() >= majority);
     let until = Instant::now() + inner.options.heartbeat_interval;
-    if !timeout_at(until, caught_up).await.is_ok_and(|caught_up| caught_up.is_ok()) {
-        return Vec::new();
-    }
-    let address = |id: &Number| inner.peers.address_of(*id, members.get(id));
-    current.iter().take(majority).filter_map(address).collect()
+    current(&timeout_at(until, caught_up).await.ok()?.ok()?).pop()
+}
+
+/// Has a voter start an election, in which the others do not wait for this leader's lease to end.
+/// Returns when this node has learned of that election, or after `patience`.
+pub(super) async fn yield_to(inner: &Inner, successor: Number, patience: Duration) {
+    let transfer = async {
+        if inner.raft.trigger().transfer_leader(successor).await.is_ok() {
+            sleep(patience).await;
+        }
+    };
+    inner.while_leading(transfer).await;
 }
 
 /// Hands the leadership over to a majority that cannot call this node, and so cannot get its vote.
@@ -537,36 +539,12 @@ pub(super) async fn hand_over(inner: &Inner, chosen: &[Number]) {
         return;
     }
     let _transfer = LeadershipTransfer(inner);
-    let successors = successors(inner, Some(chosen)).await;
-    let Some(winner) = successors.last() else { return };
+    let Some(successor) = successor(inner, Some(chosen)).await else { return };
     tracing::warn!(
         node = %inner.options.node_id,
         "the other nodes cannot connect to this node, so it hands its leadership over to {}; check \
          that its port is open",
-        winner.id
+        names([&successor], &members(&inner.metrics()))
     );
-    start_elections(inner, &successors).await;
-    // The response to its next heartbeat deposes this node.
-    if inner.is_leader() {
-        inner.while_leading(sleep(inner.options.election_timeout)).await;
-    }
-}
-
-/// Has the successors of a leader that cannot vote elect one of them, without waiting for its lease
-/// to end. A candidate ignores that lease, and votes for another one with a higher number. So the
-/// last wins.
-pub(super) async fn start_elections(inner: &Inner, successors: &[PeerAddress]) {
-    for successor in successors {
-        let timeout = inner.options.heartbeat_interval;
-        if let Err(error) = inner.peers.call(successor, Request::Elect, timeout).await {
-            tracing::debug!(%error, "could not hand over the leadership; an election will follow");
-            return;
-        }
-    }
-}
-
-/// Starts an election. Runs on the target of a transfer.
-pub(super) async fn elect(inner: &Inner) -> Result<(), MembershipError> {
-    let answer = inner.raft.trigger().elect().await;
-    answer.map_err(|error| MembershipError::NoAnswer(error.to_string()))
+    yield_to(inner, successor, inner.options.election_timeout).await;
 }

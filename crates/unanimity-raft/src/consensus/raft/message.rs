@@ -9,10 +9,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use openraft::error::{InstallSnapshotError, RaftError as OpenraftError};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,7 +19,7 @@ use serde_json::value::RawValue;
 
 use super::archive::ArchiveRows;
 use super::incarnation::Incarnation;
-use super::types::{Member, Number, Types};
+use super::types::{LogId, Member, Number, SnapshotMeta, Types, Vote};
 
 /// Incremented on incompatible changes. Nodes reject versions that they do not support.
 const VERSION: u8 = 1;
@@ -50,12 +49,65 @@ impl Route {
     }
 }
 
+/// A part of a snapshot. The parts are sent in order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SnapshotChunk {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    /// The length and the checksum of the entire snapshot.
+    pub(super) whole: (usize, u32),
+    pub(super) offset: usize,
+    pub(super) data: Vec<u8>,
+}
+
+/// The name under which a snapshot's archive rows are staged. A retry replaces the rows of the
+/// earlier attempt, but two leaders never mix theirs.
+pub(super) fn transfer_name(vote: &Vote, meta: &SnapshotMeta) -> String {
+    let index = meta.last_log_id.map_or(0, |id| id.index);
+    format!("{}-{}-{index}", vote.leader_id.term, vote.leader_id.node_id)
+}
+
+/// Openraft's [`AppendResult`], which has no serialized form.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Appended {
+    Through(Option<LogId>),
+    /// The entry that the node lacks, and samples of its log.
+    Conflict(LogId, Option<Vec<LogId>>),
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<Types>> for Appended {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(last) => Self::Through(last),
+            Err(AppendError::Conflict { log_id, hint }) => {
+                Self::Conflict(log_id, hint.map(|hint| hint.log_ids))
+            }
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl From<Appended> for AppendResult<Types> {
+    fn from(appended: Appended) -> Self {
+        match appended {
+            Appended::Through(last) => Ok(last),
+            Appended::Conflict(log_id, samples) => {
+                Err(AppendError::Conflict { log_id, hint: samples.map(ConflictHint::new) })
+            }
+            Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Number>),
+    Vote(VoteRequest<Types>),
+    /// Asks whether the node would grant this vote.
+    PreVote(VoteRequest<Types>),
     /// The data follows the JSON.
-    Snapshot(InstallSnapshotRequest<Types>),
+    Snapshot(SnapshotChunk),
     /// Asks the leader to append this `protocol::replica::Proposal`.
     Propose(Arc<RawValue>),
     /// Asks the leader which entry must be applied before a read.
@@ -67,8 +119,8 @@ pub(super) enum Request {
     Add(Member),
     Remove(String),
     Transfer(String),
-    /// Asks the node to start an election.
-    Elect,
+    /// Announces the node that the leader has chosen as its successor.
+    Successor(TransferLeaderRequest<Types>),
     /// Asks which voters respond to the node.
     Survey,
     /// Asks up to which entry the node's archive is complete.
@@ -80,9 +132,12 @@ pub(super) enum Request {
 /// The response to a request. Each request type has a matching response type.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
-    Append(Result<AppendEntriesResponse<Number>, OpenraftError<Number>>),
-    Vote(Result<VoteResponse<Number>, OpenraftError<Number>>),
-    Snapshot(Result<InstallSnapshotResponse<Number>, OpenraftError<Number, InstallSnapshotError>>),
+    Append(Appended),
+    /// The response to a vote or a pre-vote.
+    Vote(VoteResponse<Types>),
+    /// `None` until the last part has arrived.
+    Snapshot(Option<SnapshotResponse<Types>>),
+    Successor(TransferLeaderResponse<Types>),
     /// The proposal is in the log.
     Proposed(Result<(), ProposalError>),
     ReadIndex(Result<u64, ProposalError>),
@@ -94,8 +149,8 @@ pub(super) enum Answer {
         /// The last recorded incarnation of the requesting node.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         recorded: Option<Incarnation>,
-        /// Whether the node objects to an election.
-        hears_leader: bool,
+        /// The responding node's vote.
+        vote: Vote,
     },
     /// The response to a survey.
     Reached(BTreeSet<Number>),
@@ -189,8 +244,6 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), St
 
 #[cfg(test)]
 mod tests {
-    use openraft::Vote;
-
     use super::*;
 
     fn route() -> Route {
@@ -200,12 +253,12 @@ mod tests {
 
     #[test]
     fn a_chunk_of_a_snapshot_comes_back_with_its_bytes() {
-        let chunk = InstallSnapshotRequest {
+        let chunk = SnapshotChunk {
             vote: Vote::new_committed(3, 7),
-            meta: openraft::SnapshotMeta::default(),
+            meta: SnapshotMeta::default(),
+            whole: (265, 1),
             offset: 9,
             data: (0..=255).collect(),
-            done: true,
         };
         let route = route();
         let bytes = Request::Snapshot(chunk.clone()).encode(route);

@@ -26,7 +26,6 @@ mod cluster_test;
 mod error;
 mod identity;
 mod incarnation;
-mod large_appends;
 mod log_store;
 #[cfg(test)]
 mod lost_data_test;

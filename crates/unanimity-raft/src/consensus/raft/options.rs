@@ -12,8 +12,6 @@ use crate::model::ids::ClusterId;
 
 /// The minimum session lease. A shorter one could expire on a slow machine.
 const LEASE_MIN: Duration = Duration::from_secs(5);
-/// The size of snapshot chunks, well below the frame size limit.
-const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 /// The maximum number of entries that openraft sends per request. It matters only for nearly empty
 /// entries, because the log store also limits the bytes.
 const PAYLOAD_ENTRIES_MAX: u64 = 256;
@@ -114,23 +112,22 @@ impl RaftOptions {
         let config = Config {
             cluster_name: self.cluster.as_str().to_owned(),
             election_timeout_min: millis(self.election_timeout * 2 / 5),
-            election_timeout_max: millis(self.leader_lease()),
+            election_timeout_max: millis(self.election_timeout * 7 / 10),
             heartbeat_interval: millis(self.heartbeat_interval)
                 .min(millis(self.election_timeout) / 4),
             install_snapshot_timeout: millis(self.election_timeout.max(Duration::from_secs(10))),
             max_payload_entries: PAYLOAD_ENTRIES_MAX,
             replication_lag_threshold: self.log_compaction_threshold + entries_kept,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.log_compaction_threshold),
-            snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
             // For nodes that lag slightly. Nodes further behind receive the snapshot.
             max_in_snapshot_log_to_keep: entries_kept,
+            enable_pre_vote: Some(true),
+            // That election could depose a successor, so `node::elections` asks the others first.
+            enable_leader_restore: Some(false),
+            // A node without a data directory restarts with an empty log.
+            allow_log_reversion: Some(true),
             ..Config::default()
         };
         config.validate().map_err(|error| RaftError::Config(error.to_string()))
-    }
-
-    /// After hearing from the leader, a node does not vote for another candidate for this long.
-    pub(super) fn leader_lease(&self) -> Duration {
-        self.election_timeout * 7 / 10
     }
 }

@@ -4,34 +4,31 @@
 //! address. Each node's last failure is kept for error messages.
 
 use std::collections::BTreeMap;
-use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft::error::{
-    Fatal, Infallible, InstallSnapshotError, NetworkError, RPCError, RaftError as OpenraftError,
-    RemoteError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::snapshot_transport::{Chunked, SnapshotTransport};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, OptionalSend};
 use tokio::sync::mpsc;
 
 use super::archive::ArchiveRows;
 use super::incarnation::Incarnation;
-use super::large_appends::LargeAppends;
-use super::message::{Answer, Request, Route};
-use super::node::{FirstContacts, Inner};
+use super::log_store::payload_bytes;
+use super::message::{Answer, Request, Route, SnapshotChunk, transfer_name};
+use super::node::FirstContacts;
 use super::state_machine::{Applied, needs_archive, pack_complete, run_blocking};
-use super::transport::{PeerAddress, Transport, TransportError};
-use super::types::{Member, Number, Snapshot, Types, Vote, number};
+use super::transport::{PeerAddress, Transport, TransportError, sending_time};
+use super::types::{Member, Number, Snapshot, SnapshotData, Types, Vote, number};
 use crate::base::sync::lock;
 
+/// The size of snapshot chunks, well below the frame size limit.
+const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// How many archive parts are read ahead of the one being sent.
 const PARTS_READ_AHEAD: usize = 2;
 /// Simulated runs read all parts first.
@@ -50,8 +47,6 @@ pub(super) struct Peers {
     retry_pause: Duration,
     /// This node's state, whose archive supplies rows to other nodes.
     applied: Arc<Applied>,
-    /// This node, once it has started.
-    pub(super) node: Arc<OnceLock<Weak<Inner>>>,
 }
 
 impl Peers {
@@ -63,18 +58,9 @@ impl Peers {
         applied: Arc<Applied>,
     ) -> Self {
         let configured = nodes.iter().map(|node| (number(&node.id), node.clone())).collect();
-        let (configured, failures, node) = (Arc::new(configured), Arc::default(), Arc::default());
+        let (configured, failures) = (Arc::new(configured), Arc::default());
         let first_contacts = Arc::new(first_contacts);
-        Self {
-            transport,
-            incarnation,
-            first_contacts,
-            configured,
-            failures,
-            retry_pause,
-            applied,
-            node,
-        }
+        Self { transport, incarnation, first_contacts, configured, failures, retry_pause, applied }
     }
 
     pub(super) fn address_of(
@@ -163,32 +149,23 @@ impl Peers {
 }
 
 impl RaftNetworkFactory<Types> for Peers {
-    type Network = Peer;
+    type Network = Link;
 
-    async fn new_client(&mut self, target: Number, node: &Member) -> Peer {
+    async fn new_client(&mut self, target: Number, node: &Member) -> Link {
         let address =
             self.address_of(target, Some(node)).unwrap_or_else(|| PeerAddress::from(node));
-        let link = Link {
+        Link {
             peers: self.clone(),
-            target,
             address,
             incarnation: node.incarnation,
             has_none: AtomicBool::new(self.incarnation.is_none()),
-        };
-        Peer { link: Arc::new(link), large: LargeAppends::new() }
+        }
     }
 }
 
 /// Openraft's connection to one node.
-pub(super) struct Peer {
-    link: Arc<Link>,
-    large: LargeAppends<CallError<Infallible>>,
-}
-
-/// How to reach one node.
-struct Link {
+pub(super) struct Link {
     peers: Peers,
-    target: Number,
     address: PeerAddress,
     /// The recorded incarnation. Only votes and acknowledgements from this incarnation count.
     incarnation: Option<Incarnation>,
@@ -217,10 +194,11 @@ impl Link {
     /// in the snapshot.
     async fn send_archive(
         &self,
+        vote: Vote,
         snapshot: &mut Snapshot,
         option: &RPCOption,
     ) -> Result<(), String> {
-        if !needs_archive(snapshot.snapshot.get_ref()) {
+        if !needs_archive(&snapshot.snapshot.bytes) {
             return Ok(());
         }
         let archive = self.peers.applied.archive()?.ok_or("this node has no archive")?;
@@ -230,8 +208,7 @@ impl Link {
         };
         let meta = snapshot.meta.clone();
         let Some(mark) = mark else {
-            let whole = run_blocking(move || pack_complete(&meta, &archive)).await?;
-            *snapshot.snapshot = Cursor::new(whole);
+            snapshot.snapshot.bytes = run_blocking(move || pack_complete(&meta, &archive)).await?;
             return Ok(());
         };
         let is_simulated = crate::base::simulated::is_on();
@@ -240,7 +217,7 @@ impl Link {
         let last = meta.last_log_id.map_or(0, |id| id.index);
         let reading = run_blocking(move || {
             let mut send = |part| send_part(&sender, part);
-            archive.read_after(mark, (&meta.snapshot_id, last), &mut send)
+            archive.read_after(mark, (&transfer_name(&vote, &meta), last), &mut send)
         });
         // On error the receiver is dropped, which stops the reader.
         let sending = async move {
@@ -254,6 +231,47 @@ impl Link {
         };
         let (read, sent) = tokio::join!(reading, sending);
         sent.and(read)
+    }
+
+    /// Sends the archive rows that the node is missing, then the snapshot.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        mut snapshot: Snapshot,
+        option: &RPCOption,
+    ) -> Result<SnapshotResponse<Types>, String> {
+        self.send_archive(vote, &mut snapshot, option).await?;
+        let bytes = &snapshot.snapshot.bytes;
+        let whole = (bytes.len(), crc32fast::hash(bytes));
+        for (count, data) in bytes.chunks(SNAPSHOT_CHUNK_BYTES).enumerate() {
+            let (meta, offset) = (snapshot.meta.clone(), count * SNAPSHOT_CHUNK_BYTES);
+            let chunk = SnapshotChunk { vote, meta, whole, offset, data: data.to_vec() };
+            match self.ask(Request::Snapshot(chunk), option).await? {
+                Answer::Snapshot(None) => {}
+                Answer::Snapshot(Some(response)) => return Ok(response),
+                other => return Err(format!("unexpected response: {other:?}")),
+            }
+        }
+        Err("the node did not install the snapshot".to_owned())
+    }
+
+    async fn call(&self, request: Request, timeout: Duration) -> Result<Answer, CallError> {
+        self.send(request, timeout).await.map_err(|error| match error {
+            // After a timeout, openraft retries without a delay.
+            TransportError::Timeout(_) => RPCError::Network(NetworkError::new(&error)),
+            other => RPCError::Unreachable(Unreachable::new(&other)),
+        })
+    }
+
+    async fn ask_for_vote(
+        &self,
+        request: Request,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<Types>, CallError> {
+        match self.call(request, option.hard_ttl()).await? {
+            Answer::Vote(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
+        }
     }
 
     async fn ask(&self, request: Request, option: &RPCOption) -> Result<Answer, String> {
@@ -270,108 +288,71 @@ fn send_part(sender: &mpsc::Sender<ArchiveRows>, part: ArchiveRows) -> bool {
     sender.blocking_send(part).is_ok()
 }
 
-type CallError<E> = RPCError<Number, Member, OpenraftError<Number, E>>;
+type CallError = RPCError<Types>;
 
-impl Link {
-    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
-    async fn append(
-        self: Arc<Self>,
-        rpc: AppendEntriesRequest<Types>,
-        timeout: Duration,
-    ) -> Result<AppendEntriesResponse<Number>, CallError<Infallible>> {
-        match self.call(Request::Append(rpc), timeout).await? {
-            Answer::Append(result) => self.remote_result(result),
-            other => Err(unexpected_response(&other)),
-        }
-    }
-
-    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
-    async fn call<E: std::error::Error>(
-        &self,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Answer, CallError<E>> {
-        self.send(request, timeout).await.map_err(|error| match error {
-            // After a timeout, openraft retries without a delay.
-            TransportError::Timeout(_) => RPCError::Network(NetworkError::new(&error)),
-            other => RPCError::Unreachable(Unreachable::new(&other)),
-        })
-    }
-
-    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
-    fn remote_result<T, E: std::error::Error>(
-        &self,
-        result: Result<T, OpenraftError<Number, E>>,
-    ) -> Result<T, CallError<E>> {
-        result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.target, error)))
-    }
+fn unexpected_response(answer: &Answer) -> CallError {
+    RPCError::Unreachable(Unreachable::from_string(format!("unexpected response: {answer:?}")))
 }
 
-fn unexpected_response<E: std::error::Error>(answer: &Answer) -> CallError<E> {
-    let reason = format!("unexpected response: {answer:?}");
-    RPCError::Unreachable(Unreachable::new(&AnyError::error(reason)))
-}
+impl RaftNetworkV2<Types> for Link {
+    type SnapshotData = SnapshotData;
 
-impl RaftNetwork<Types> for Peer {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Number>, RPCError<Number, Member, OpenraftError<Number>>>
-    {
-        let link = &self.link;
-        let send = |rpc, timeout| Arc::clone(link).append(rpc, timeout);
-        let response = self.large.append(rpc, option.hard_ttl(), send).await?;
-        // This response ends openraft's replication task. If that task's report of an earlier
-        // failure were still unread, openraft could then ask it for a snapshot, and stop the node.
-        if matches!(response, AppendEntriesResponse::HigherVote(_))
-            && let Some(node) = link.peers.node.get().and_then(Weak::upgrade)
-        {
-            node.reports_handled().await;
-        }
-        Ok(response)
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        rpc: InstallSnapshotRequest<Types>,
-        option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<Number>, CallError<InstallSnapshotError>> {
-        match self.link.call(Request::Snapshot(rpc), option.hard_ttl()).await? {
-            Answer::Snapshot(result) => self.link.remote_result(result),
+    ) -> Result<AppendResult<Types>, CallError> {
+        // Openraft suggests one heartbeat interval, in which a large append would never succeed.
+        let timeout = option.hard_ttl() + sending_time(rpc.entries.iter().map(payload_bytes).sum());
+        match self.call(Request::Append(rpc), timeout).await? {
+            Answer::Append(appended) => Ok(appended.into()),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    /// Sends the archive rows that the node is missing, then the snapshot.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        mut snapshot: Snapshot,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<Number>, StreamingError<Types, Fatal<Number>>> {
-        let mut cancel = Box::pin(cancel);
-        let sent = tokio::select! {
-            closed = &mut cancel => return Err(closed.into()),
-            sent = self.link.send_archive(&mut snapshot, &option) => sent,
-        };
-        sent.map_err(|reason| Unreachable::new(&AnyError::error(reason)))?;
-        Chunked::send_snapshot(self, vote, snapshot, cancel, option).await
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, snapshot, &option) => {
+                sent.map_err(|reason| Unreachable::from_string(reason).into())
+            }
+        }
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<Number>,
+        rpc: VoteRequest<Types>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Number>, RPCError<Number, Member, OpenraftError<Number>>> {
-        match self.link.call(Request::Vote(rpc), option.hard_ttl()).await? {
-            Answer::Vote(result) => self.link.remote_result(result),
+    ) -> Result<VoteResponse<Types>, CallError> {
+        self.ask_for_vote(Request::Vote(rpc), &option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Types>, CallError> {
+        self.ask_for_vote(Request::PreVote(rpc), &option).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<Types>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, CallError> {
+        match self.call(Request::Successor(rpc), option.hard_ttl()).await? {
+            Answer::Successor(response) => Ok(response),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.link.peers.retry_pause))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.peers.retry_pause)))
     }
 }

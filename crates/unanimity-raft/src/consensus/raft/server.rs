@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use super::access::protocol;
 use super::client;
 use super::membership;
-use super::message::{Answer, Request, Route};
+use super::message::{Answer, Request, Route, SnapshotChunk, transfer_name};
 use super::node::leader::check;
 use super::node::{Inner, State, read_index, survey};
 use super::state_machine::{needs_archive, run_blocking};
 use super::transport::Handler;
-use super::types::number;
+use super::types::{Snapshot, SnapshotData, number};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 
@@ -90,8 +90,7 @@ async fn hello(inner: &Inner, from: &str, route: Route) -> Answer {
     // A stopped node is treated as initialized.
     let is_initialized = inner.raft.is_initialized().await.unwrap_or(true);
     let recorded = inner.expected(from);
-    let (incarnation, hears_leader) = (inner.incarnation, inner.hears_leader());
-    Answer::Hello { is_initialized, incarnation, recorded, hears_leader }
+    Answer::Hello { is_initialized, incarnation: inner.incarnation, recorded, vote: inner.vote() }
 }
 
 async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) -> Answer {
@@ -107,29 +106,19 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
         Request::Hello => hello(inner, from, route).await,
         Request::Append(rpc) => {
             let answer = inner.raft.append_entries(rpc).await;
-            if answer.as_ref().is_ok_and(|it| !matches!(it, AppendEntriesResponse::HigherVote(_))) {
+            if answer.as_ref().is_ok_and(|it| !matches!(it, Err(AppendError::HigherVote(_)))) {
                 inner.note_leader_heard();
             }
-            Answer::Append(answer)
+            answer.map_or_else(stopped, |it| Answer::Append(it.into()))
         }
-        Request::Vote(rpc) => Answer::Vote(inner.raft.vote(rpc).await),
-        Request::Snapshot(rpc) => {
+        Request::Vote(rpc) => inner.raft.vote(rpc).await.map_or_else(stopped, Answer::Vote),
+        Request::PreVote(rpc) => inner.raft.pre_vote(rpc).await.map_or_else(stopped, Answer::Vote),
+        Request::Successor(rpc) => {
+            inner.raft.handle_transfer_leader(rpc).await.map_or_else(stopped, Answer::Successor)
+        }
+        Request::Snapshot(chunk) => {
             inner.note_leader_heard();
-            if rpc.offset == 0 && needs_archive(&rpc.data) {
-                let (applied, snapshot) =
-                    (Arc::clone(&inner.applied), rpc.meta.snapshot_id.clone());
-                let received = run_blocking(move || {
-                    let archive = applied.archive()?.ok_or("this node has no archive")?;
-                    archive.has_received(&snapshot)
-                });
-                // The rows are gone if this node has restarted. The leader then resends them.
-                if received.await != Ok(true) {
-                    return Answer::Refused(
-                        "the archive rows for this snapshot are missing".to_owned(),
-                    );
-                }
-            }
-            Answer::Snapshot(inner.raft.install_snapshot(rpc).await)
+            receive_snapshot(inner, chunk).await.unwrap_or_else(Answer::Refused)
         }
         Request::Propose(proposal) => Answer::Proposed(match check(&proposal) {
             Ok(()) => inner.submit(proposal).await,
@@ -139,7 +128,6 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
         Request::Add(member) => Answer::Changed(membership::add(inner, member).await),
         Request::Remove(id) => Answer::Changed(membership::remove(inner, &id).await),
         Request::Transfer(id) => Answer::Changed(membership::transfer(inner, &id).await),
-        Request::Elect => Answer::Changed(membership::elect(inner).await),
         Request::Survey => Answer::Reached(survey(inner).await),
         Request::ArchiveMark => {
             let applied = Arc::clone(&inner.applied);
@@ -156,4 +144,46 @@ async fn answer(inner: &Arc<Inner>, from: &str, route: Route, request: Request) 
             Answer::ArchiveRows(received.await)
         }
     }
+}
+
+fn stopped(error: impl std::fmt::Display) -> Answer {
+    Answer::Refused(format!("the node has stopped: {error}"))
+}
+
+/// Collects a snapshot's parts, and installs it after the last one. After an error, the leader
+/// starts again.
+async fn receive_snapshot(inner: &Inner, chunk: SnapshotChunk) -> Result<Answer, String> {
+    let SnapshotChunk { vote, meta, whole, data, .. } = {
+        let mut partial = lock(&inner.partial_snapshot);
+        let follows = |it: &mut SnapshotChunk| {
+            (it.vote, it.whole, it.data.len()) == (chunk.vote, chunk.whole, chunk.offset)
+        };
+        if chunk.offset == 0 {
+            *partial = Some(chunk);
+        } else {
+            let earlier = partial.as_mut().and_then(|it| follows(it).then_some(it));
+            earlier.ok_or("a part of the snapshot is missing")?.data.extend(chunk.data);
+        }
+        match partial.take_if(|it| it.data.len() >= it.whole.0) {
+            Some(complete) => complete,
+            None => return Ok(Answer::Snapshot(None)),
+        }
+    };
+    if whole != (data.len(), crc32fast::hash(&data)) {
+        return Err("the snapshot's checksum does not match".to_owned());
+    }
+    let transfer = transfer_name(&vote, &meta);
+    if needs_archive(&data) {
+        let (applied, transfer) = (Arc::clone(&inner.applied), transfer.clone());
+        let received = run_blocking(move || {
+            applied.archive()?.ok_or("this node has no archive")?.has_received(&transfer)
+        });
+        // The rows are gone if this node has restarted.
+        if !received.await? {
+            return Err("the archive rows for this snapshot are missing".to_owned());
+        }
+    }
+    let snapshot = Snapshot { meta, snapshot: SnapshotData { bytes: data, transfer } };
+    let installed = inner.raft.install_full_snapshot(vote, snapshot).await;
+    Ok(installed.map_or_else(stopped, |response| Answer::Snapshot(Some(response))))
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use openraft::ServerState;
 
 use super::RaftNode;
-use super::message::{Answer, Request};
+use super::message::{Answer, Appended, Request};
 use super::node::State;
 use super::state_machine::fail;
 use super::types::Vote;
@@ -84,13 +84,12 @@ fn order(vote: &Vote) -> (u64, u64) {
 
 /// The vote that a node has committed to by sending this response.
 pub fn promise(request: &[u8], answer: &[u8]) -> Option<(u64, u64)> {
-    use openraft::raft::AppendEntriesResponse;
     match (Request::decode(request).ok()?.0, Answer::decode(answer).ok()?) {
-        (Request::Vote(request), Answer::Vote(Ok(answer))) if answer.vote_granted => {
+        (Request::Vote(request), Answer::Vote(answer)) if answer.vote_granted => {
             Some(order(&request.vote))
         }
-        (Request::Append(request), Answer::Append(Ok(answer))) => {
-            let is_accepted = !matches!(answer, AppendEntriesResponse::HigherVote(_));
+        (Request::Append(request), Answer::Append(answer)) => {
+            let is_accepted = !matches!(answer, Appended::HigherVote(_));
             is_accepted.then(|| order(&request.vote))
         }
         _ => None,

@@ -109,7 +109,8 @@ impl RaftNode {
 }
 
 pub(super) async fn status(inner: &Inner) -> RaftStatus {
-    let committed = inner.raft.with_raft_state(|state| state.committed.index()).await;
+    let committed =
+        inner.raft.with_raft_state(|state| state.local_committed().map(|id| id.index)).await;
     let status = status_now(inner);
     // A stopped node knows only what it has applied.
     let commit_index = committed.ok().flatten().unwrap_or(0).max(status.last_applied);
@@ -124,12 +125,7 @@ pub(super) fn status_now(inner: &Inner) -> RaftStatus {
         node_id: inner.options.node_id.clone(),
         state: state_name(&metrics, &state).to_owned(),
         term: metrics.current_term,
-        voted_for: metrics
-            .vote
-            .leader_id()
-            .voted_for()
-            .filter(|_| metrics.current_term > 0)
-            .map(name),
+        voted_for: (metrics.current_term > 0).then(|| name(metrics.vote.leader_id.node_id)),
         leader: metrics
             .current_leader
             .filter(|it| *it == inner.me || !inner.misses_leader())

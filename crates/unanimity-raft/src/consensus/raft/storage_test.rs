@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::testing::{StoreBuilder, Suite, log_id};
-use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use serde_json::value::RawValue;
 use tempfile::TempDir;
 
@@ -15,7 +15,7 @@ use super::error::RaftError;
 use super::identity::Identity;
 use super::log_store::{LogStore, SIZES};
 use super::state_machine::StateMachine;
-use super::types::{Entry, Payload, StorageError, Types, Vote};
+use super::types::{Entry, Payload, Types, Vote, log_id};
 use crate::db::segments::SegmentSizes;
 use crate::model::ids::InstanceId;
 
@@ -52,7 +52,7 @@ async fn content(log: &mut LogStore) -> Vec<(u64, u64, String)> {
 struct OnDisk;
 
 impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Types>> {
         let folder = tempfile::tempdir().unwrap();
         let log = LogStore::open(folder.path(), &Identity::new("c", "a"), SIZES).unwrap();
         let state = StateMachine::open(Some(folder.path()), instance()).unwrap();
@@ -63,7 +63,7 @@ impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for OnDisk {
 struct InMemory;
 
 impl StoreBuilder<Types, LogStore, StateMachine, ()> for InMemory {
-    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<Types>> {
         Ok(((), LogStore::in_memory(), StateMachine::open(None, instance()).unwrap()))
     }
 }
@@ -75,7 +75,7 @@ async fn a_closed_log_is_read_back() {
     assert!(log.is_empty());
     log.save_vote(&Vote::new(3, 7)).await.unwrap();
     append(&mut log, (0..40).map(|index| entry(1, index))).await;
-    log.truncate(log_id(1, 1, 30)).await.unwrap();
+    log.truncate_after(Some(log_id(1, 1, 29))).await.unwrap();
     append(&mut log, (30..50).map(|index| entry(2, index))).await;
     log.save_committed(Some(log_id(2, 1, 44))).await.unwrap();
     log.purge(log_id(1, 1, 9)).await.unwrap();
@@ -245,7 +245,7 @@ async fn a_snapshot_is_read_after_a_restart_and_a_damaged_one_is_refused() {
     let retired = EntryPayload::Normal(Payload::Retire(77));
     for index in 1..=3 {
         let entry = Entry { log_id: log_id(1, 1, index), payload: retired.clone() };
-        state.apply([entry]).await.unwrap();
+        state.apply_one(entry).unwrap();
         state.get_snapshot_builder().await.build_snapshot().await.unwrap();
     }
     let files: Vec<_> = std::fs::read_dir(folder.path().join("snapshots")).unwrap().collect();
@@ -265,42 +265,15 @@ async fn a_snapshot_is_read_after_a_restart_and_a_damaged_one_is_refused() {
     }
 }
 
-/// Openraft requests both concurrently when a node receives a snapshot. A crash after the purge but
-/// before the snapshot was stored used to leave the node unable to start.
-#[tokio::test]
-async fn issue_5_a_purge_waits_until_its_snapshot_is_stored() {
-    let (from, folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut sender = StateMachine::open(Some(from.path()), instance()).unwrap();
-    sender.apply([Entry { log_id: log_id(1, 1, 9), payload: EntryPayload::Blank }]).await.unwrap();
-    let sent = sender.get_snapshot_builder().await.build_snapshot().await.unwrap();
-
-    let mut state = StateMachine::open(Some(folder.path()), instance()).unwrap();
-    let mut log = open(folder.path()).unwrap().purging_covered(state.covered());
-    append(&mut log, (0..5).map(|index| entry(1, index))).await;
-    let mut purging = log.clone();
-    let purge = purging.purge(log_id(1, 1, 9));
-    tokio::pin!(purge);
-    let mut looking = std::task::Context::from_waker(std::task::Waker::noop());
-    assert!(purge.as_mut().poll(&mut looking).is_pending(), "it was purged without a snapshot");
-    assert_eq!(content(&mut log).await.len(), 5);
-    state.install_snapshot(&sent.meta, sent.snapshot).await.unwrap();
-    purge.await.unwrap();
-    assert_eq!(content(&mut log).await, []);
-    assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(log_id(1, 1, 9)));
-
-    drop(state);
-    let refused = log.purge(log_id(1, 1, 20)).await.unwrap_err();
-    assert!(refused.to_string().contains("snapshot store was closed"), "{refused}");
-}
-
 /// A process crashed after storing another leader's snapshot but before truncating the log.
-/// Openraft then purges up to the snapshot and continues after it.
 #[tokio::test]
 async fn issue_5_entries_of_another_leader_do_not_stay_behind_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path()).unwrap();
     append(&mut log, (0..10).map(|index| entry(1, index))).await;
-    log.purge(log_id(2, 1, 5)).await.unwrap();
+    log.follow_snapshot(Some(log_id(1, 1, 5))).unwrap();
+    assert_eq!(content(&mut log).await.len(), 10, "these entries continue their snapshot");
+    log.follow_snapshot(Some(log_id(2, 1, 5))).unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(2, 1, 5)));
     append(&mut log, (6..9).map(|index| entry(2, index))).await;
     let before = content(&mut log).await;
@@ -316,13 +289,13 @@ async fn issue_5_entries_of_another_leader_do_not_stay_behind_a_snapshot() {
 mod long {
     use super::*;
 
-    #[test]
-    fn openrafts_suite_passes_on_disk() {
-        Suite::test_all(OnDisk).unwrap();
+    #[tokio::test]
+    async fn openrafts_suite_passes_on_disk() {
+        Suite::test_all(OnDisk).await.unwrap();
     }
 
-    #[test]
-    fn openrafts_suite_passes_in_memory() {
-        Suite::test_all(InMemory).unwrap();
+    #[tokio::test]
+    async fn openrafts_suite_passes_in_memory() {
+        Suite::test_all(InMemory).await.unwrap();
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::timeout;
 
 use super::transport::{Handler, PeerAddress, Transport, TransportError};
@@ -222,11 +223,10 @@ impl Cluster {
 }
 
 /// Waits until a node's metrics satisfy the predicate.
-pub(super) async fn wait(node: &RaftNode, is_so: impl Fn(&Metrics) -> bool) -> Metrics {
+pub(super) async fn wait(node: &RaftNode, is_so: impl Fn(&Metrics) -> bool + Send) -> Metrics {
     let mut metrics = node.inner.raft.metrics();
-    let waited = timeout(BOUND, metrics.wait_for(is_so)).await;
-    let metrics = waited.expect("it hangs").expect("the node runs");
-    metrics.clone()
+    let waited = timeout(BOUND, metrics.wait_until(is_so)).await;
+    waited.expect("it hangs").expect("the node runs")
 }
 
 /// Waits until a node has applied everything that another has.

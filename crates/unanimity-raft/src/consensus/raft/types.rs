@@ -3,14 +3,16 @@
 //! A node's number is derived from its id alone, so every node computes the same one. An entry's
 //! proposals remain raw JSON until a node applies them.
 
-use std::io::Cursor;
+use std::fmt;
 use std::sync::Arc;
 
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 use super::incarnation::Incarnation;
+use super::state_machine::StateMachine;
 use super::transport::PeerAddress;
 
 openraft::declare_raft_types!(
@@ -20,29 +22,40 @@ openraft::declare_raft_types!(
         R = (),
         NodeId = Number,
         Node = Member,
-        Entry = openraft::Entry<Types>,
-        SnapshotData = Cursor<Vec<u8>>,
+        LeaderId = LeaderId,
         AsyncRuntime = Tasks,
 );
 
 /// Openraft's runtime, which a simulation can seed.
 #[cfg(not(debug_assertions))]
-type Tasks = openraft::TokioRuntime;
+type Tasks = openraft_rt_tokio::TokioRuntime;
 #[cfg(debug_assertions)]
 type Tasks = super::seeded::Seeded;
 
-/// Openraft's node id, which must be `Copy`.
+/// Openraft's node id.
 pub(super) type Number = u64;
-pub(super) type LogId = openraft::LogId<Number>;
-pub(super) type Vote = openraft::Vote<Number>;
-pub(super) type Entry = openraft::Entry<Types>;
+/// A term and a node. Every stored vote and entry contains both, so this choice cannot change.
+pub(super) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, Number>;
+pub(super) type LogId = alias::LogIdOf<Types>;
+pub(super) type Vote = alias::VoteOf<Types>;
+pub(super) type Entry = alias::EntryOf<Types>;
 pub(super) type Membership = openraft::Membership<Number, Member>;
-pub(super) type StoredMembership = openraft::StoredMembership<Number, Member>;
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<Number, Member>;
-pub(super) type Snapshot = openraft::Snapshot<Types>;
-pub(super) type StorageError = openraft::StorageError<Number>;
-pub(super) type Metrics = openraft::RaftMetrics<Number, Member>;
-pub(super) type Raft = openraft::Raft<Types>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<Types>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub(super) type Snapshot = alias::SnapshotOf<Types, SnapshotData>;
+pub(super) type Metrics = openraft::RaftMetrics<Types>;
+pub(super) type Raft = openraft::Raft<Types, StateMachine>;
+
+/// The content of a snapshot.
+pub(super) struct SnapshotData {
+    pub(super) bytes: Vec<u8>,
+    /// If the snapshot has come from another node, the name under which its archive rows are staged.
+    pub(super) transfer: String,
+}
+
+pub(super) fn log_id(term: u64, node_id: Number, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id }, index)
+}
 
 /// Hashes a node id to its number. Collisions are rejected, but are practically impossible.
 pub(super) fn number(id: &str) -> Number {
@@ -57,6 +70,15 @@ pub(super) enum Payload {
     Entry(Arc<RawValue>),
     /// Permanently retires a removed node's id.
     Retire(Number),
+}
+
+impl fmt::Display for Payload {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Entry(text) => write!(out, "an entry of {} bytes", text.get().len()),
+            Self::Retire(node) => write!(out, "the retirement of node {node}"),
+        }
+    }
 }
 
 /// A node's address and its participating incarnation.

@@ -3,10 +3,8 @@
 
 use std::path::Path;
 
-use openraft::testing::log_id;
-use openraft::{SnapshotMeta as Meta, StoredMembership};
-
 use super::*;
+use crate::consensus::raft::types::{SnapshotMeta as Meta, StoredMembership, log_id};
 use crate::model::ids::CoordinationId;
 use crate::model::workflow::census::CensusQuery;
 use crate::model::workflow::run::RunState;
@@ -27,7 +25,6 @@ fn checkpoint_of(replica: &Replica) -> Checkpoint {
     let meta = Meta {
         last_log_id: Some(log_id(term, 0, index)),
         last_membership: StoredMembership::default(),
-        snapshot_id: format!("at {index}"),
     };
     Checkpoint { meta, state: replica.open_state() }
 }
@@ -128,7 +125,7 @@ impl Node {
     fn catch_up_with(&mut self, leader: &Node) {
         let last = leader.archive.checkpoint().unwrap().unwrap();
         let index = last.meta.last_log_id.unwrap().index;
-        let (mark, id) = (self.archive.mark().unwrap(), last.meta.snapshot_id.as_str());
+        let (mark, id) = (self.archive.mark().unwrap(), &format!("at {index}"));
         let mut parts = Vec::new();
         let mut send = |part| {
             parts.push(part);
@@ -141,12 +138,11 @@ impl Node {
             // The first transfer was interrupted.
             self.archive.receive(part).unwrap();
         }
-        assert!(self.archive.install(&Checkpoint { meta: Meta::default(), ..last }).is_err());
+        assert!(self.archive.install(&last, "another transfer").is_err());
         for part in &parts {
             self.archive.receive(part).unwrap();
         }
-        let last = leader.archive.checkpoint().unwrap().unwrap();
-        self.archive.install(&last).unwrap();
+        self.archive.install(&last, id).unwrap();
         self.since.clear();
         self.open_last();
     }

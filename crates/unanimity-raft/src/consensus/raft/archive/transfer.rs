@@ -19,7 +19,7 @@ const PART_BYTES: usize = 1 << 20;
 /// One part of the rows that belong to a snapshot.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::consensus::raft) struct ArchiveRows {
-    /// The snapshot id.
+    /// The name of the transfer.
     snapshot: String,
     /// Whether this is the first part.
     is_first: bool,
@@ -100,9 +100,10 @@ impl NodeArchive {
     pub(in crate::consensus::raft) fn install(
         &self,
         checkpoint: &Checkpoint,
+        snapshot: &str,
     ) -> Result<(), String> {
         let is_installed = self.transact(|transaction| {
-            let is_complete = write_received(&transaction, &checkpoint.meta.snapshot_id)?;
+            let is_complete = write_received(&transaction, snapshot)?;
             if is_complete {
                 transaction.execute("DELETE FROM received", [])?;
                 rows::put_checkpoint(&transaction, checkpoint)?;

@@ -9,7 +9,6 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 
-use openraft::{CommittedLeaderId, LogId};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterBackup;
@@ -18,7 +17,7 @@ use crate::consensus::raft::error::RaftError;
 use crate::consensus::raft::options::RaftOptions;
 use crate::consensus::raft::state_machine::{Metadata, pack, pack_open, unpack_state};
 use crate::consensus::raft::transport::PeerAddress;
-use crate::consensus::raft::types::{Member, Membership, Number, StoredMembership, number};
+use crate::consensus::raft::types::{Member, Number, StoredMembership, log_id, number};
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Archive, Archived, Changes, Coordination, Rules};
 
@@ -139,11 +138,10 @@ impl BackupFile {
             return Err(DAMAGED.to_owned());
         }
         let (replica, retired) = unpack_state(&state)?;
-        let last = Some(LogId::new(CommittedLeaderId::new(head.term, 0), head.index));
+        let last = Some(log_id(head.term, 0, head.index));
         let name = |id: &String| (number(id), Member { id: id.clone(), ..Member::default() });
         let nodes: BTreeMap<Number, Member> = head.members.iter().map(name).collect();
-        let voters = nodes.keys().copied().collect();
-        let membership = StoredMembership::new(last, Membership::new(vec![voters], nodes));
+        let membership = StoredMembership::new(last, nodes.into());
         let metadata = Metadata { last, membership, retired };
         let backup = ClusterBackup { cluster: head.cluster, replica, metadata, archive: None };
         Ok(Self { backup, lines: has_lines.then_some(file) })

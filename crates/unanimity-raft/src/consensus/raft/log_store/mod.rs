@@ -7,8 +7,8 @@
 //! - A log that has lost acknowledged records is rejected, not truncated. An unreadable record that
 //!   is followed by a later batch must once have been durable, because a batch is written only
 //!   after the previous one is synced.
-//! - Entries are purged only after the snapshot that contains them is stored. Openraft 0.9 requests
-//!   both concurrently when it installs a snapshot, and a crash in between would lose both.
+//! - Openraft purges entries only after the snapshot that contains them is stored. After a crash,
+//!   that snapshot may therefore be ahead of the log, or contradict it.
 
 mod record;
 mod writer;
@@ -21,16 +21,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftLogReader, StorageIOError};
-use tokio::sync::{oneshot, watch};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader};
+use tokio::sync::oneshot;
 
 use self::record::{LogContents, Record};
 use self::writer::{Job, Writer};
 use super::error::{REPLACE_NODE_HINT, RaftError};
 use super::identity::Identity;
-use super::state_machine::Covered;
-use super::types::{Entry, LogId, Membership, Number, Payload, StorageError, Types, Vote};
+use super::types::{Entry, LogId, Membership, Payload, Types, Vote};
 use crate::base::sync::lock;
 use crate::db::segments::{LogError, SegmentLog, SegmentSizes};
 
@@ -47,14 +46,12 @@ pub(super) struct LogStore {
     contents: Arc<Mutex<LogContents>>,
     /// `None` for an in-memory log.
     writer: Option<Arc<Writer>>,
-    /// How far the log may be purged. `None` means no limit.
-    covered: Option<watch::Receiver<Covered>>,
 }
 
 impl LogStore {
     /// Creates an in-memory log.
     pub(super) fn in_memory() -> Self {
-        Self { contents: Arc::default(), writer: None, covered: None }
+        Self { contents: Arc::default(), writer: None }
     }
 
     /// Opens or creates the log in `data_dir`. Blocks.
@@ -84,11 +81,7 @@ impl LogStore {
             indexes.zip(std::mem::take(&mut contents.positions)).collect::<VecDeque<_>>();
         // The open log holds the file lock, so only one process can run the node.
         let writer = Writer::start(log, positions).map_err(|error| broken(LogError::Io(error)))?;
-        Ok(Self {
-            contents: Arc::new(Mutex::new(contents)),
-            writer: Some(Arc::new(writer)),
-            covered: None,
-        })
+        Ok(Self { contents: Arc::new(Mutex::new(contents)), writer: Some(Arc::new(writer)) })
     }
 
     /// Whether a process has the log in `data_dir` open, even if that process is suspended.
@@ -100,27 +93,9 @@ impl LogStore {
         file.is_ok_and(|it| matches!(it.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    /// Restricts purging to entries that a snapshot covers.
-    pub(super) fn purging_covered(self, covered: watch::Receiver<Covered>) -> Self {
-        Self { covered: Some(covered), ..self }
-    }
-
-    /// Waits until a stored snapshot covers everything up to `id`.
-    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
-    async fn wait_until_covered(&self, id: LogId) -> Result<(), StorageError> {
-        let Some(mut covered) = self.covered.clone() else { return Ok(()) };
-        let ended = || "this node's snapshot store was closed".to_owned();
-        let waited = covered.wait_for(|it| it.failure.is_some() || it.through >= Some(id)).await;
-        let failure = waited.map_or_else(|_| Some(ended()), |covered| covered.failure.clone());
-        match failure {
-            None => Ok(()),
-            Some(reason) => Err(StorageIOError::write_logs(AnyError::error(reason)).into()),
-        }
-    }
-
-    /// Checks that the log is consistent with the snapshots, which cover everything up to
-    /// `through`. One of the two directories may have been deleted.
-    pub(super) fn check_snapshot(&self, through: Option<LogId>) -> Result<(), String> {
+    /// Makes the log continue the snapshot, which covers everything up to `through`. Fails if one of
+    /// the two directories has been deleted.
+    pub(super) fn follow_snapshot(&self, through: Option<LogId>) -> Result<(), String> {
         let purged = self.lock().purged;
         if purged > through {
             let index = purged.map_or(0, |id| id.index);
@@ -129,7 +104,23 @@ impl LogStore {
         if through.is_some() && self.is_empty() {
             return Err("a snapshot exists, but the log is missing".to_owned());
         }
+        if let Some(id) = through.filter(|_| purged < through)
+            && self.lock().entries.iter().all(|entry| entry.log_id != id)
+        {
+            self.purge_through(id);
+        }
         Ok(())
+    }
+
+    fn purge_through(&self, id: LogId) {
+        let (vote, committed) = {
+            let mut contents = self.lock();
+            contents.purge(id);
+            (contents.vote, contents.committed)
+        };
+        if let Some(writer) = &self.writer {
+            writer.push(Job::Purge { purged: id, vote, committed });
+        }
     }
 
     /// The last entry, whether in the log or in a snapshot.
@@ -150,11 +141,8 @@ impl LogStore {
         contents.vote.is_none() && contents.last().is_none()
     }
 
-    /// If node `me` is the leader, its vote and the index of its last entry.
-    pub(super) fn last_as_leader(&self, me: Number) -> Option<(Vote, u64)> {
-        let contents = self.lock();
-        let vote = contents.vote.filter(|it| it.is_committed() && it.leader_id.node_id == me)?;
-        Some((vote, contents.last()?.index))
+    pub(super) fn vote(&self) -> Option<Vote> {
+        self.lock().vote
     }
 
     /// The total size of the proposals in the log.
@@ -222,7 +210,7 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let contents = self.lock();
         let Some(first) = contents.entries.front().map(|entry| entry.log_id.index) else {
             return Ok(Vec::new());
@@ -243,11 +231,11 @@ impl RaftLogReader<Types> for LogStore {
         Ok(if from < to { contents.entries.range(from..to).cloned().collect() } else { Vec::new() })
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.vote())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.try_get_log_entries(start..end).await?;
         let mut bytes = 0;
         let fitting = entries.iter().take_while(|entry| {
@@ -271,7 +259,7 @@ pub(super) fn payload_bytes(entry: &Entry) -> usize {
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let contents = self.lock();
         Ok(LogState { last_purged_log_id: contents.purged, last_log_id: contents.last() })
     }
@@ -280,23 +268,18 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         if let Some(writer) = &self.writer {
             let (reply, written) = oneshot::channel();
             writer.push(Job::Vote(*vote, reply));
             let lost = |_| Err(io::Error::other("this node's log was closed"));
-            let written = written.await.unwrap_or_else(lost);
-            written.map_err(|error| StorageIOError::write_vote(&error))?;
+            written.await.unwrap_or_else(lost)?;
         }
         self.lock().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.lock().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.lock().committed = committed;
         if let (Some(writer), Some(id)) = (&self.writer, committed) {
             writer.mark_committed(id);
@@ -304,15 +287,11 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.lock().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        flushed: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -320,34 +299,25 @@ impl RaftLogStorage<Types> for LogStore {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.lock().entries.extend(entries.iter().cloned());
         match &self.writer {
-            Some(writer) => writer.push(Job::Entries(entries, flushed)),
-            None => flushed.log_io_completed(Ok(())),
+            Some(writer) => writer.push(Job::Entries(entries, flushed, writer.room().await?)),
+            None => flushed.io_completed(Ok(())),
         }
         Ok(())
     }
 
-    async fn truncate(&mut self, id: LogId) -> Result<(), StorageError> {
-        self.lock().truncate(id.index);
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
+        let index = kept.next_index();
+        self.lock().truncate(index);
         if let Some(writer) = &self.writer {
             // Truncated entries were never acknowledged, so it is harmless if they reappear after a
             // crash. Their replacements follow in the same stream.
-            writer.push(Job::Truncate(id.index));
+            writer.push(Job::Truncate(index));
         }
         Ok(())
     }
 
-    async fn purge(&mut self, id: LogId) -> Result<(), StorageError> {
-        // Openraft purges while the snapshot is still being installed. A crash in between would
-        // lose acknowledged entries.
-        self.wait_until_covered(id).await?;
-        let (vote, committed) = {
-            let mut contents = self.lock();
-            contents.purge(id);
-            (contents.vote, contents.committed)
-        };
-        if let Some(writer) = &self.writer {
-            writer.push(Job::Purge { purged: id, vote, committed });
-        }
+    async fn purge(&mut self, id: LogId) -> io::Result<()> {
+        self.purge_through(id);
         Ok(())
     }
 }

@@ -140,3 +140,45 @@ impl LogContents {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::raft::types::{SnapshotMeta, log_id};
+
+    const ID: &str = r#"{"leader_id":{"term":3,"node_id":14608863320967583690},"index":7}"#;
+    const VOTE: &str = r#"{"leader_id":{"term":4,"node_id":5},"committed":true}"#;
+    const MEMBERS: &str = concat!(
+        r#"{"configs":[[5],[5,6]],"nodes":{"5":{"id":"a","host":"h","port":1,"incarnation":"#,
+        r#"{"directory":8,"number":1,"nonce":9},"birth":2},"6":{"id":"b","host":"h","port":2}}}"#,
+    );
+
+    /// Openraft's types define these forms, so an upgrade of that library could change them.
+    #[test]
+    fn records_and_snapshot_metadata_keep_their_stored_form() {
+        let entry = |payload: &str| format!(r#"{{"Entry":{{"log_id":{ID},"payload":{payload}}}}}"#);
+        for stored in [
+            entry(r#""Blank""#),
+            entry(r#"{"Normal":{"Entry":{"at":1,"proposals":[]}}}"#),
+            entry(r#"{"Normal":{"Retire":6}}"#),
+            entry(&format!(r#"{{"Membership":{MEMBERS}}}"#)),
+            format!(r#"{{"Vote":{VOTE}}}"#),
+            r#"{"Truncate":7}"#.to_owned(),
+            format!(r#"{{"Committed":{ID}}}"#),
+            format!(r#"{{"Purge":{{"purged":{ID},"vote":{VOTE},"committed":null}}}}"#),
+        ] {
+            let stored = [&[0; BATCH_START_BYTES], stored.as_bytes()].concat();
+            let mut written = Vec::new();
+            Record::read(&stored).unwrap().write(0, &mut written).unwrap();
+            assert_eq!(String::from_utf8(written), String::from_utf8(stored));
+        }
+        let membership = format!(r#"{{"log_id":{ID},"membership":{MEMBERS}}}"#);
+        let stored = |id: &str| {
+            format!(r#"{{"last_log_id":{ID},"last_membership":{membership},"snapshot_id":"{id}"}}"#)
+        };
+        // Up to version 0.5.0, a snapshot had an id.
+        let meta: SnapshotMeta = serde_json::from_str(&stored("3-7-41-0")).unwrap();
+        assert_eq!(meta.last_log_id, Some(log_id(3, 14_608_863_320_967_583_690, 7)));
+        assert_eq!(serde_json::to_string(&meta).unwrap(), stored(""));
+    }
+}

@@ -5,15 +5,15 @@
 //!   the same error, and the node stops.
 //! - A segment is deleted only after the purge that made it obsolete is durable.
 //!
-//! The queue can be unbounded, because openraft waits for each append and each vote.
+//! Openraft does not wait for an append, so each one takes a permit that bounds the queue.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-use openraft::storage::LogFlushed;
-use tokio::sync::oneshot;
+use openraft::storage::IOFlushed;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::record::Record;
 use crate::base::failpoint;
@@ -22,8 +22,12 @@ use crate::base::tasks::spawn_thread;
 use crate::consensus::raft::types::{Entry, LogId, Types, Vote};
 use crate::db::segments::{Batch, SegmentLog};
 
+/// A leader can commit without its own disk. If that disk hangs, the leader blocks after this many
+/// appends, and is replaced.
+const APPENDS_MAX: usize = 64;
+
 pub(super) enum Job {
-    Entries(Vec<Entry>, LogFlushed<Types>),
+    Entries(Vec<Entry>, IOFlushed<Types>, OwnedSemaphorePermit),
     Vote(Vote, oneshot::Sender<io::Result<()>>),
     Truncate(u64),
     Purge { purged: LogId, vote: Option<Vote>, committed: Option<LogId> },
@@ -61,12 +65,14 @@ impl Shared {
 pub(super) struct Writer {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    appends: Arc<Semaphore>,
 }
 
 impl Writer {
     /// Starts the thread. `positions` contains the index and position of each entry in `log`.
     pub(super) fn start(log: SegmentLog, positions: VecDeque<(u64, i64)>) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
+        let appends = Arc::new(Semaphore::new(APPENDS_MAX));
         let mut work = Work {
             shared: Arc::clone(&shared),
             log,
@@ -77,10 +83,15 @@ impl Writer {
         };
         if crate::base::simulated::is_on() {
             tokio::spawn(async move { while work.serve_simulated().await {} });
-            return Ok(Self { shared, thread: Mutex::new(None) });
+            return Ok(Self { shared, thread: Mutex::new(None), appends });
         }
         let thread = spawn_thread("unanimity-raft-log", move || while work.serve() {})?;
-        Ok(Self { shared, thread: Mutex::new(Some(thread)) })
+        Ok(Self { shared, thread: Mutex::new(Some(thread)), appends })
+    }
+
+    /// Waits until the queue has room for an append.
+    pub(super) async fn room(&self) -> io::Result<OwnedSemaphorePermit> {
+        Arc::clone(&self.appends).acquire_owned().await.map_err(io::Error::other)
     }
 
     pub(super) fn push(&self, job: Job) {
@@ -237,7 +248,7 @@ impl Work {
         };
         for job in jobs {
             match job {
-                Job::Entries(entries, _) => {
+                Job::Entries(entries, ..) => {
                     entries.iter().try_for_each(|entry| add(Record::Entry(entry.clone())))?;
                 }
                 Job::Vote(..)
@@ -271,7 +282,7 @@ impl Work {
         let mut purges = false;
         for job in jobs {
             match job {
-                Job::Entries(_, flushed) => flushed.log_io_completed(outcome()),
+                Job::Entries(_, flushed, _permit) => flushed.io_completed(outcome()),
                 Job::Vote(_, reply) => drop(reply.send(outcome())),
                 Job::Truncate(_) => {}
                 Job::Purge { .. } => purges = outcome().is_ok(),

@@ -10,13 +10,13 @@
 //! of any decisions that only the other nodes had. The other nodes' ids are retired, and the file
 //! is removed once the new membership is durable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::storage::RaftLogStorageExt as _;
-use openraft::{EntryPayload, LogId};
+use openraft::EntryPayload;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use tokio::time::sleep;
 
 use super::Inner;
@@ -25,7 +25,9 @@ use crate::consensus::raft::log_store::LogStore;
 use crate::consensus::raft::message::Answer;
 use crate::consensus::raft::state_machine::Applied;
 use crate::consensus::raft::transport::PeerAddress;
-use crate::consensus::raft::types::{Entry, Member, Membership, Number, Payload, number};
+use crate::consensus::raft::types::{
+    Entry, LogId, Member, Membership, Number, Payload, Vote, number,
+};
 
 pub(super) async fn run(inner: Arc<Inner>) {
     let nodes = &inner.options.nodes;
@@ -101,13 +103,17 @@ pub(super) async fn recover(
     };
     let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != me);
     let retired = others.map(|id| EntryPayload::Normal(Payload::Retire(id)));
-    let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, member.clone())]));
+    let alone = Membership::from(BTreeMap::from([(me, member.clone())]));
     let payloads = retired.chain([EntryPayload::Membership(alone)]);
     let entries = (last.index + 1..)
         .zip(payloads)
         .map(|(index, payload)| Entry { log_id: LogId::new(last.leader_id, index), payload });
     let written = log.blocking_append(entries.collect::<Vec<_>>()).await;
     written.map_err(|error| RaftError::Stopped(error.to_string()))?;
+    // With a vote for another node, openraft would first wait for an election timeout.
+    let term = log.vote().map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term);
+    let voted = log.save_vote(&Vote::new(term + 1, me)).await;
+    voted.map_err(|error| RaftError::io(data_dir, error))?;
     fs::remove_file(&request).map_err(|error| RaftError::io(&request, error))?;
     tracing::warn!(
         node = node_id,

@@ -5,14 +5,16 @@
 
 use std::sync::Arc;
 
-use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::metrics::RaftServerMetrics;
+use openraft::{Instant as _, ServerState};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::{Inner, State};
 use crate::cluster::QuorumLost;
 use crate::consensus::raft::membership;
 use crate::consensus::raft::transport::PeerAddress;
-use crate::consensus::raft::types::Metrics;
+use crate::consensus::raft::types::{Metrics, Types};
 
 pub(super) async fn run(inner: Arc<Inner>) {
     monitor(&inner).await;
@@ -27,10 +29,15 @@ pub(super) async fn run(inner: Arc<Inner>) {
 async fn monitor(inner: &Inner) {
     let mut server = inner.raft.server_metrics();
     let mut healthy_at = Instant::now();
+    // A follower's metrics also change with every message from its leader.
+    let role = |it: &RaftServerMetrics<Types>| (it.state, it.vote, it.current_leader);
+    let mut known = None;
     loop {
         let is_running = tokio::select! {
             () = inner.ended() => return,
-            changed = server.changed() => changed.is_ok(),
+            changed = server.wait_until(move |now| Some(role(now)) != known) => {
+                changed.map(|now| known = Some(role(&now))).is_ok()
+            }
             () = sleep(inner.options.heartbeat_interval) => true,
         };
         let metrics = inner.metrics();
@@ -76,8 +83,10 @@ fn check_running(metrics: &Metrics, is_running: bool) -> Result<(), String> {
 fn last_healthy(inner: &Inner, metrics: &Metrics) -> Option<Instant> {
     let now = Instant::now();
     if metrics.state == ServerState::Leader {
-        let silence = metrics.millis_since_quorum_ack.map(Duration::from_millis)?;
-        return now.checked_sub(silence);
+        if inner.is_alone() {
+            return Some(now);
+        }
+        return now.checked_sub(metrics.last_quorum_acked?.elapsed());
     }
     let leader = metrics.current_leader.filter(|leader| *leader != inner.me);
     leader.filter(|_| !inner.misses_leader()).map(|_| now)

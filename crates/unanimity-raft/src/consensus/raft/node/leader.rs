@@ -1,7 +1,7 @@
 //! Writes log entries while this node is the leader. Entries carry the proposals of all processes
 //! and advance cluster time. Invariants:
 //! - One entry is written at a time, and proposals that arrive in the meantime are batched into the
-//!   next. An entry costs two syncs, regardless of how many proposals it contains.
+//!   next. An entry costs each node one sync, regardless of how many proposals it contains.
 //! - An entry contains proposals exactly as their processes serialized them. Invalid ones are
 //!   rejected here, because once in an entry they would stop every node.
 //! - Cluster time advances only through entries, measured by the leader's monotonic clock.
@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError as OpenraftError};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError as OpenraftError};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Inner, State};
 use crate::base::clock;
@@ -109,7 +110,7 @@ impl Leader {
     }
 
     fn term(&self) -> u64 {
-        self.inner.raft.server_metrics().borrow().vote.leader_id().term
+        self.inner.vote().leader_id.term
     }
 
     /// Batches `first` with any other pending proposals.
@@ -148,11 +149,23 @@ impl Leader {
         }
     }
 
+    /// Waits briefly for a majority to respond to a new leader, which rejects writes until then.
+    async fn first_response(&self) {
+        if !self.inner.is_alone() {
+            let mut data = self.inner.raft.data_metrics();
+            let responded = data.wait_until(|data| data.last_quorum_acked.is_some());
+            let _ = timeout(self.inner.retry_pause(), responded).await;
+        }
+    }
+
     async fn write_entry(&mut self, batch: &[SubmittedProposal]) -> Result<(), ProposalError> {
         let (now, term) = (Instant::now(), self.term());
         let elapsed = match self.last {
             Some((last_term, last)) if last_term == term => now - last,
-            _ => Duration::ZERO,
+            _ => {
+                self.first_response().await;
+                Duration::ZERO
+            }
         };
         let proposals = batch.iter().map(|submission| &*submission.proposal).collect();
         let entry = Entry { elapsed, at: clock::now(), proposals };
@@ -164,8 +177,11 @@ impl Leader {
         };
         match written {
             Ok(_) => Ok(()),
-            // Also returned for entries that were written before leadership was lost.
+            // Also returned by a leader that has not heard from a majority recently.
             Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(ProposalError::NotLeader)
+            }
+            Err(OpenraftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                 Err(ProposalError::Lost)
             }
             Err(error) => {

@@ -2,7 +2,7 @@
 //!
 //! The caller supplies the transport, and passes the node's handler to it. Each part runs as a
 //! task: `proposer` sends this process's calls, `leader` writes entries, `reader` determines which
-//! entry a read must wait for, `health` monitors the quorum, `elections` prevents needless ones,
+//! entry a read must wait for, `health` monitors the quorum, `elections` times elections,
 //! `callers` replaces a leader that cannot be called, `bootstrap` starts a new cluster, and
 //! `incarnations` keeps out nodes that lost data, with the help of `first_contacts`. Invariants:
 //! - A call returns immediately. Every wait is bounded, and ends when the node stops.
@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -43,7 +44,7 @@ use super::identity::Identity;
 use super::incarnation::Incarnation;
 use super::log_store::{LogStore, SIZES};
 use super::membership;
-use super::message::{Answer, ProposalError, Request};
+use super::message::{Answer, ProposalError, Request, SnapshotChunk};
 use super::moves::PartialStep;
 use super::options::RaftOptions;
 use super::peers::Peers;
@@ -124,8 +125,6 @@ pub(super) struct Inner {
     pub(super) applied: Arc<Applied>,
     pub(super) peers: Peers,
     pub(super) log: LogStore,
-    /// If the node was the leader before a restart, its vote and last entry at that time.
-    pub(super) resumed: Option<(Vote, u64)>,
     pub(super) calls: Queue<Call>,
     pub(super) reads: Queue<ReplicaReader>,
     pub(super) submissions: mpsc::Sender<SubmittedProposal>,
@@ -134,6 +133,8 @@ pub(super) struct Inner {
     pub(super) backup: Mutex<Option<BackupStream>>,
     /// The move step that a client is sending.
     pub(super) step: Mutex<Option<PartialStep>>,
+    /// The parts of a snapshot that have arrived, joined into one.
+    pub(super) partial_snapshot: Mutex<Option<SnapshotChunk>>,
     /// When each node last called this one.
     pub(super) called_at: Mutex<BTreeMap<Number, Instant>>,
     /// This process's name, and when a service in it last reported that it lacks its journal.
@@ -149,55 +150,45 @@ pub(super) struct Inner {
 
 impl Inner {
     pub(super) fn metrics(&self) -> Metrics {
-        self.raft.metrics().borrow().clone()
+        self.raft.metrics().borrow_watched().clone()
     }
 
     /// The membership as this node knows it, which may not be committed yet.
     pub(super) fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(&self.raft.server_metrics().borrow().membership_config)
+        Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
     pub(super) fn is_leader(&self) -> bool {
         let server = self.raft.server_metrics();
-        let server = server.borrow();
+        let server = server.borrow_watched();
         server.state == ServerState::Leader && server.current_leader == Some(self.me)
     }
 
-    /// The minimum entry that reads must wait for. After a restart, openraft resumes leadership
-    /// under its old vote without writing a new entry, and knows only part of what was committed.
-    pub(super) fn resumed_until(&self) -> u64 {
-        let vote = self.raft.server_metrics().borrow().vote;
-        self.resumed.filter(|(before, _)| *before == vote).map_or(0, |(_, last)| last)
+    /// Whether this node is the only voter.
+    pub(super) fn is_alone(&self) -> bool {
+        self.membership().voter_ids().eq([self.me])
     }
 
-    /// Runs `work`, or returns `None` if this node loses its leadership first. Openraft never
-    /// responds for an entry that is replaced by the next leader's snapshot.
+    /// The last vote that this node has stored.
+    pub(super) fn vote(&self) -> Vote {
+        self.raft.server_metrics().borrow_watched().vote
+    }
+
+    /// Runs `work`, or returns `None` if this node loses its leadership first. Openraft responds for
+    /// an entry only when the next leader has committed or replaced it on this node.
     pub(super) async fn while_leading<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut server = self.raft.server_metrics();
-        let vote = server.borrow_and_update().vote;
+        let leader = server.borrow_and_update().vote.leader_id;
         tokio::select! {
             biased;
             done = work => Some(done),
-            _ = server.wait_for(|now| now.vote != vote) => None,
-        }
-    }
-
-    /// Waits until openraft has handled what its tasks have reported so far, or has stopped.
-    pub(super) async fn reports_handled(&self) {
-        let mut metrics = self.raft.metrics();
-        let in_this_turn = self.raft.with_raft_state(move |_| {
-            metrics.mark_unchanged();
-            metrics
-        });
-        // Each turn of openraft's loop handles calls, then reports, and then publishes metrics.
-        if let Ok(mut metrics) = in_this_turn.await {
-            let _ = metrics.changed().await;
+            _ = server.wait_until(|now| now.vote.leader_id != leader) => None,
         }
     }
 
     pub(super) fn leader(&self) -> Option<(Number, PeerAddress)> {
         let server = self.raft.server_metrics();
-        let server = server.borrow();
+        let server = server.borrow_watched();
         let leader = server.current_leader.filter(|it| *it == self.me || !self.misses_leader())?;
         let member = server.membership_config.membership().get_node(&leader);
         self.peers.address_of(leader, member).map(|address| (leader, address))
@@ -318,7 +309,7 @@ impl RaftNode {
             pause,
             Arc::clone(&applied),
         );
-        let resumed = log.last_as_leader(me);
+        let led = log.vote().filter(|it| it.committed && it.leader_id.node_id == me);
         let raft = Raft::new(me, config, peers.clone(), log.clone(), state).await;
         let raft = raft.map_err(|error| RaftError::Stopped(error.to_string()))?;
         let (submissions, submitted) = mpsc::channel(SUBMISSIONS_MAX);
@@ -335,13 +326,13 @@ impl RaftNode {
             applied,
             peers,
             log,
-            resumed,
             calls: Queue::new(CALLS_MAX),
             reads: Queue::new(CALLS_MAX),
             submissions,
             state: watch::Sender::new(State::Healthy),
             backup: Mutex::default(),
             step: Mutex::default(),
+            partial_snapshot: Mutex::default(),
             called_at: Mutex::default(),
             journal_lost: Mutex::default(),
             silence_micros,
@@ -349,10 +340,9 @@ impl RaftNode {
             is_leaving: AtomicBool::new(false),
             retirement: port::Retirement::default(),
         });
-        inner.peers.node.get_or_init(|| Arc::downgrade(&inner));
         let tasks = vec![
             spawn_boxed(health::run(Arc::clone(&inner))),
-            spawn_boxed(inner.clone().until_ended(elections::run(inner.clone()))),
+            spawn_boxed(inner.clone().until_ended(elections::run(inner.clone(), led))),
             spawn_boxed(inner.clone().until_ended(callers::run(inner.clone()))),
             spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
             spawn_boxed(proposer::run(Arc::clone(&inner))),
@@ -375,12 +365,10 @@ impl RaftNode {
         let answered = answer_of(|reply| self.inner.propose(vec![Command::Leave], reply));
         // If this times out, the session expires with its lease.
         let _ = tokio::time::timeout(self.inner.options.election_timeout, answered).await;
-        let successors = membership::successors(&self.inner, None).await;
-        if !successors.is_empty() {
-            // This node must not vote any more, or an early winner would be deposed by a later one.
-            self.inner.set_state(State::Closed);
-            let _ = self.inner.raft.shutdown().await;
-            membership::start_elections(&self.inner, &successors).await;
+        if let Some(successor) = membership::successor(&self.inner, None).await {
+            // The others can elect the successor without this node, so it need not wait long.
+            membership::yield_to(&self.inner, successor, self.inner.options.heartbeat_interval)
+                .await;
         }
         self.end().await;
     }
@@ -429,8 +417,7 @@ async fn open_storage(
              restart can lose committed decisions; set data_dir in production"
         );
         let state = StateMachine::open(None, instance)?;
-        let log = LogStore::in_memory().purging_covered(state.covered());
-        return Ok((log, state, None, FirstContacts::default()));
+        return Ok((LogStore::in_memory(), state, None, FirstContacts::default()));
     };
     let me = number(&options.node_id);
     let work = move || {
@@ -438,9 +425,7 @@ async fn open_storage(
         // Open the log first, because its file lock also protects the snapshots.
         let log = LogStore::open(&data_dir, &identity, SIZES)?;
         let state = StateMachine::open(Some(&data_dir), instance)?;
-        let covered = state.covered();
-        let through = covered.borrow().through;
-        let checked = log.check_snapshot(through);
+        let checked = log.follow_snapshot(state.last_applied());
         checked.map_err(|reason| {
             RaftError::data(&data_dir, format!("{reason}; {REPLACE_NODE_HINT}"))
         })?;
@@ -448,7 +433,7 @@ async fn open_storage(
         let recorded = membership.get_node(&me).and_then(|member| member.incarnation);
         let incarnation = identity.start(&data_dir, recorded)?;
         let contacts = FirstContacts::open(identity, data_dir)?;
-        Ok((log.purging_covered(covered), state, Some(incarnation), contacts))
+        Ok((log, state, Some(incarnation), contacts))
     };
     if crate::base::simulated::is_on() {
         return work();

@@ -6,14 +6,12 @@
 //!   being applied twice.
 //! - "No majority" is reported only for a proposal that never left this process. For any other, the
 //!   outcome is unknown.
-//!
-//! Openraft 0.9 never responds for an entry that a snapshot replaced, so a proposal is abandoned
-//! when its leader loses leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -179,7 +177,7 @@ impl Proposer {
     async fn pause_for_leader(&self) {
         let mut server = self.inner.raft.server_metrics();
         let leader = server.borrow_and_update().current_leader;
-        let changed = server.wait_for(|now| now.current_leader != leader);
+        let changed = server.wait_until(|now| now.current_leader != leader);
         tokio::select! {
             _ = changed => {}
             () = sleep(self.inner.retry_pause()) => {}

@@ -3,14 +3,11 @@
 //! The leader confirms its leadership with a majority, and returns the last committed entry. The
 //! read runs once this node has applied that entry. No clock is involved. Reads that arrive during
 //! a round are batched into the next one.
-//!
-//! openraft 0.9 lets a restarted leader keep its old vote, so readers wait until it has applied its
-//! entire log.
 
 use std::sync::{Arc, OnceLock};
 
-use openraft::LogIdOptionExt;
-use openraft::error::{CheckIsLeaderError, RaftError as OpenraftError};
+use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError as OpenraftError};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Inner, State};
@@ -97,14 +94,12 @@ async fn request_index(inner: &Inner) -> Option<u64> {
 
 /// Returns the entry that a read must wait for. Runs on the leader.
 pub(in crate::consensus::raft) async fn read_index(inner: &Inner) -> Result<u64, ProposalError> {
-    // Read this first, because the vote may change during the call.
-    let least = inner.resumed_until();
-    match inner.raft.get_read_log_id().await {
-        Ok((read, _)) => Ok(read.index().unwrap_or(0).max(least)),
-        Err(OpenraftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
+    match inner.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+        Ok((read, _)) => Ok(read.index()),
+        Err(OpenraftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
             Err(ProposalError::NotLeader)
         }
-        Err(OpenraftError::APIError(CheckIsLeaderError::QuorumNotEnough(error))) => {
+        Err(OpenraftError::APIError(LinearizableReadError::QuorumNotEnough(error))) => {
             Err(ProposalError::NoQuorum(error.to_string()))
         }
         Err(OpenraftError::Fatal(error)) => Err(ProposalError::Refused(error.to_string())),

@@ -13,29 +13,26 @@ mod applied;
 mod snapshots;
 
 use std::collections::BTreeSet;
-use std::io::Cursor;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use self::snapshots::{Snapshots, StoredSnapshot};
 use super::archive::{ArchiveSlot, Checkpoint, NodeArchive};
 use super::error::{REPLACE_NODE_HINT, RaftError};
 use super::types::{
-    Entry, LogId, Member, Number, Payload, Snapshot, SnapshotMeta, StorageError, StoredMembership,
-    Types,
+    Entry, LogId, Number, Payload, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, Types,
 };
 use crate::model::decode::Decode;
 use crate::model::ids::InstanceId;
 use crate::protocol::replica::{self, Archive, Replica, Rules};
 
 pub(super) use self::applied::{Applied, Metadata, PendingCall, fail};
-pub(super) use self::snapshots::Covered;
 
 pub(super) struct StateMachine {
     applied: Arc<Applied>,
@@ -55,14 +52,12 @@ impl StateMachine {
             let path = data_dir.unwrap_or(Path::new("")).join("snapshots");
             RaftError::data(&path, format!("{reason}; {REPLACE_NODE_HINT}"))
         })?;
-        snapshots.cover(metadata.last);
         let applied = Arc::new(Applied::new(instance, replica, metadata, archive));
         Ok(Self { applied, snapshots: Arc::new(snapshots) })
     }
 
-    /// The entries that snapshots cover.
-    pub(super) fn covered(&self) -> watch::Receiver<Covered> {
-        self.snapshots.covered()
+    pub(super) fn last_applied(&self) -> Option<LogId> {
+        self.applied.metadata().last
     }
 
     pub(super) fn applied(&self) -> &Arc<Applied> {
@@ -184,29 +179,30 @@ fn store_complete(
     };
     let checkpoint = Checkpoint { meta, state: pack_open(replica, metadata) };
     archive.write(replica, &checkpoint, true)?;
-    snapshots.replaced_by_archive(checkpoint.meta.last_log_id);
+    snapshots.replaced_by_archive();
     unpack(&checkpoint.meta, &checkpoint.state, Some(archive))
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let metadata = self.applied.metadata();
         Ok((metadata.last, metadata.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<()>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut count = 0;
-        for entry in entries {
-            self.apply_one(entry)?;
-            count += 1;
+        while let Some((entry, responder)) = entries.try_next().await? {
+            self.apply_one(entry).map_err(io::Error::other)?;
+            if let Some(responder) = responder {
+                responder.send(());
+            }
         }
-        Ok(vec![(); count])
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -218,16 +214,12 @@ impl RaftStateMachine<Types> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let (meta, data) = (meta.clone(), Arc::new(snapshot.into_inner()));
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
+        let (meta, SnapshotData { bytes: data, transfer }) = (meta.clone(), snapshot);
         let (snapshots, applied) = (Arc::clone(&self.snapshots), Arc::clone(&self.applied));
         let work = move || -> Result<_, String> {
             let archive = &applied.archive;
@@ -236,32 +228,26 @@ impl RaftStateMachine<Types> for StateMachine {
                 return store_complete(&snapshots, archive, meta, (&replica, &metadata));
             }
             let archive = archive.get_or_create()?.ok_or("this node has no archive")?;
-            let (last, state) = (meta.last_log_id, Arc::unwrap_or_clone(data));
-            let checkpoint = Checkpoint { meta, state };
-            archive.install(&checkpoint)?;
-            snapshots.replaced_by_archive(last);
+            let checkpoint = Checkpoint { meta, state: data };
+            archive.install(&checkpoint, &transfer)?;
+            snapshots.replaced_by_archive();
             unpack(&checkpoint.meta, &checkpoint.state, Some(archive))
         };
-        let (replica, metadata) = run_blocking(work)
-            .await
-            .map_err(|reason| StorageIOError::write_snapshot(None, AnyError::error(reason)))?;
+        let (replica, metadata) = run_blocking(work).await.map_err(io::Error::other)?;
         self.applied.replace(replica, metadata);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let (snapshots, applied) = (Arc::clone(&self.snapshots), Arc::clone(&self.applied));
         let last = run_blocking(move || read_last(&snapshots, &applied.archive));
-        let last = last
-            .await
-            .map_err(|reason| StorageIOError::read_snapshot(None, AnyError::error(reason)))?;
+        let last = last.await.map_err(io::Error::other)?;
         Ok(last.map(|snapshot| to_openraft(snapshot.meta, snapshot.data)))
     }
 }
 
 impl StateMachine {
-    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
-    fn apply_one(&self, entry: Entry) -> Result<(), StorageError> {
+    pub(super) fn apply_one(&self, entry: Entry) -> Result<(), String> {
         let id = entry.log_id;
         match entry.payload {
             EntryPayload::Blank => {}
@@ -269,10 +255,9 @@ impl StateMachine {
                 let entry = replica::Entry::decode(text.get()).map_err(|error| {
                     let reason = "could not parse a log entry (another node may be running a newer \
                          release):";
-                    StorageIOError::apply(id, AnyError::error(format!("{reason} {error}")))
+                    format!("{reason} {error}")
                 })?;
-                let applied = self.applied.apply_entry(id, &entry);
-                applied.map_err(|reason| StorageIOError::apply(id, AnyError::error(reason)))?;
+                self.applied.apply_entry(id, &entry)?;
             }
             EntryPayload::Normal(Payload::Retire(node)) => {
                 self.applied.metadata().retired.insert(node);
@@ -296,7 +281,9 @@ pub(super) struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (replica, metadata) = (self.replica.take().unwrap_or_default(), self.metadata.clone());
         let (snapshots, applied) = (Arc::clone(&self.snapshots), Arc::clone(&self.applied));
         let work = move || -> Result<_, String> {
@@ -304,9 +291,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
             if let Some(archive) = applied.archive.get().filter(|_| replica.has_archive()) {
                 let state = pack_open(&replica, &metadata);
                 let checkpoint = Checkpoint { meta: meta.clone(), state };
-                let written = archive.write(&replica, &checkpoint, false);
-                written.inspect_err(|reason| snapshots.fail(reason))?;
-                snapshots.replaced_by_archive(meta.last_log_id);
+                archive.write(&replica, &checkpoint, false)?;
+                snapshots.replaced_by_archive();
                 applied.settle(&replica);
                 return Ok(to_openraft(meta, Arc::new(checkpoint.state)));
             }
@@ -316,33 +302,18 @@ impl RaftSnapshotBuilder<Types> for Builder {
             Ok(to_openraft(meta, data))
         };
         let built = run_blocking(work).await;
-        built.map_err(|reason| StorageIOError::write_snapshot(None, AnyError::error(reason)).into())
+        built.map_err(io::Error::other)
     }
 }
 
 fn meta_of(metadata: &Metadata) -> SnapshotMeta {
-    /// Makes snapshot ids unique.
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, Ordering::Relaxed);
-    let (term, index) = metadata.last.map_or((0, 0), |id| (id.leader_id.term, id.index));
-    openraft::SnapshotMeta::<Number, Member> {
-        last_log_id: metadata.last,
-        last_membership: metadata.membership.clone(),
-        snapshot_id: format!("{term}-{index}-{}-{count}", process()),
-    }
-}
-
-fn process() -> u32 {
-    if crate::base::simulated::is_on() {
-        return 0;
-    }
-    std::process::id()
+    SnapshotMeta { last_log_id: metadata.last, last_membership: metadata.membership.clone() }
 }
 
 fn to_openraft(meta: SnapshotMeta, data: Arc<Vec<u8>>) -> Snapshot {
     // This copies only if the snapshot is stored in memory.
-    let data = Arc::try_unwrap(data).unwrap_or_else(|shared| shared.as_ref().clone());
-    Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }
+    let bytes = Arc::unwrap_or_clone(data);
+    Snapshot { meta, snapshot: SnapshotData { bytes, transfer: String::new() } }
 }
 
 /// Runs slow work on a blocking thread.

@@ -10,8 +10,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::watch;
-
 use crate::base::failpoint;
 use crate::base::sync::lock;
 use crate::consensus::raft::error::{REPLACE_NODE_HINT, RaftError};
@@ -44,20 +42,11 @@ impl Last {
     }
 }
 
-/// The entries that a stored snapshot covers.
-#[derive(Clone, Debug, Default)]
-pub(in crate::consensus::raft) struct Covered {
-    pub(in crate::consensus::raft) through: Option<LogId>,
-    /// Why snapshots can no longer be stored.
-    pub(in crate::consensus::raft) failure: Option<String>,
-}
-
 #[derive(Debug)]
 pub(super) struct Snapshots {
     folder: Option<PathBuf>,
     /// Held while a snapshot is written, so that an older snapshot cannot replace a newer one.
     last: Mutex<Option<Last>>,
-    covered: watch::Sender<Covered>,
 }
 
 impl Snapshots {
@@ -71,14 +60,7 @@ impl Snapshots {
                 find_last(folder)?
             }
         };
-        let through = last.as_ref().and_then(Last::id);
-        let covered = watch::channel(Covered { through, failure: None }).0;
-        Ok(Self { folder, last: Mutex::new(last), covered })
-    }
-
-    /// The covered entries, which the log may purge.
-    pub(super) fn covered(&self) -> watch::Receiver<Covered> {
-        self.covered.subscribe()
+        Ok(Self { folder, last: Mutex::new(last) })
     }
 
     /// Reads the latest snapshot. Blocks.
@@ -92,38 +74,17 @@ impl Snapshots {
         }
     }
 
-    /// Stores a snapshot, unless a newer one is already stored. Blocks.
-    pub(super) fn store(&self, snapshot: StoredSnapshot) -> io::Result<()> {
-        let through = snapshot.meta.last_log_id;
-        let stored = self.replace_last(snapshot);
-        self.covered.send_modify(|covered| match &stored {
-            Ok(()) => covered.through = through.max(covered.through),
-            Err(error) => covered.failure = Some(error.to_string()),
-        });
-        stored
-    }
-
-    /// Records that everything up to `id` is in a snapshot.
-    pub(super) fn cover(&self, id: Option<LogId>) {
-        self.covered.send_modify(|covered| covered.through = id.max(covered.through));
-    }
-
-    /// Records that snapshots can no longer be stored.
-    pub(super) fn fail(&self, reason: &str) {
-        self.covered.send_modify(|covered| covered.failure = Some(reason.to_owned()));
-    }
-
     /// Records that the archive has the latest snapshot, and deletes the older ones. Blocks.
-    pub(super) fn replaced_by_archive(&self, id: Option<LogId>) {
+    pub(super) fn replaced_by_archive(&self) {
         if lock(&self.last).take().is_some()
             && let Some(folder) = &self.folder
         {
             remove_older(folder, "");
         }
-        self.cover(id);
     }
 
-    fn replace_last(&self, snapshot: StoredSnapshot) -> io::Result<()> {
+    /// Stores a snapshot, unless a newer one is already stored. Blocks.
+    pub(super) fn store(&self, snapshot: StoredSnapshot) -> io::Result<()> {
         let mut last = lock(&self.last);
         if last.as_ref().is_some_and(|last| last.id() > snapshot.meta.last_log_id) {
             return Ok(());

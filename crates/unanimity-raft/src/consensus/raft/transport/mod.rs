@@ -49,5 +49,6 @@ pub use counts::TransportCounts;
 pub(super) use handshake_message::OTHER_GENERATION;
 pub use network::Network;
 pub use options::{FRAME_BYTES_MAX, Security, SetupError, TlsFiles, TransportOptions};
+pub(super) use port::sending_time;
 pub use port::{AddressError, Handler, PeerAddress, Transport, TransportError};
 pub use proof::Secrets;

@@ -151,6 +151,28 @@ async fn a_silent_connection_is_replaced() {
 }
 
 #[tokio::test]
+async fn a_timeout_behind_a_large_request_does_not_end_the_connection() {
+    let mut quick = options("a", open());
+    quick.silence_max = Duration::from_millis(20);
+    let (a, b) = (node_of(quick).await, node("b", open()).await);
+    let slow = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut address = b.address.clone();
+    address.port = slow.local_addr().unwrap().port();
+    let calling = async {
+        let (tcp, _) = slow.accept().await.unwrap();
+        let _connection = accept(&b.network.identity(), tcp).await.ok().unwrap();
+        for _ in 0..5 {
+            let called = a.network.call(&address, vec![1], Duration::from_millis(30)).await;
+            assert!(matches!(called, Err(TransportError::Timeout(_))), "{called:?}");
+        }
+    };
+    tokio::select! {
+        () = calling => {}
+        ended = a.network.call(&address, vec![0; 4 << 20], PATIENCE) => panic!("{ended:?}"),
+    }
+}
+
+#[tokio::test]
 async fn closing_ends_calls_and_frees_the_port() {
     let (a, b) = (node("a", open()).await, node("b", open()).await);
     let waiting = a.call(&b.address, b"wait");

@@ -22,7 +22,7 @@ use super::counts::Counts;
 use super::handshake::Identity;
 use super::message::{MESSAGE_HEADER_BYTES, Message};
 use super::options::{TransportOptions, bytes_units};
-use super::port::{PeerAddress, TransportError};
+use super::port::{PeerAddress, TransportError, sending_time};
 use crate::base::sync::lock;
 use crate::protocol::retry::Backoff;
 
@@ -156,10 +156,13 @@ impl Peer {
     }
 
     /// Called after a timeout. Closes the connection if the peer has sent nothing for
-    /// `silence_max`, because the connection may be half-open.
+    /// `silence_max`, because the connection may be half-open. Large requests extend that time,
+    /// since the peer cannot respond to a heartbeat that is queued behind them.
     fn check_silence(&self) {
+        let unanswered_kib = self.options.bytes_max() - self.byte_permits.available_permits();
+        let patience = self.options.silence_max + sending_time(unanswered_kib * 1_024);
         let silence = self.silence();
-        if silence.since.is_some_and(|since| since.elapsed() >= self.options.silence_max) {
+        if silence.since.is_some_and(|since| since.elapsed() >= patience) {
             silence.end.notify_one();
         }
     }

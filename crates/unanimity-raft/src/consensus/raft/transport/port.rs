@@ -152,6 +152,11 @@ pub trait Handler: Send + Sync + 'static {
     fn handle_client(&self, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
 }
 
+/// How long this many bytes take on the slowest supported link, which carries 250 kB per second.
+pub(in crate::consensus::raft) fn sending_time(bytes: usize) -> Duration {
+    Duration::from_micros(4) * u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
