@@ -433,6 +433,10 @@ impl AnswerSink for JournalListener {
 
     fn owner_died(&self) {
         if let Some(core) = self.0.upgrade() {
+            // The process may have left kept locks, even if it had no open work.
+            if let Some(locks) = &core.ports.locks {
+                locks.find_orphaned();
+            }
             core.recover(super::recovery::reports::Collector::new(None));
         }
     }

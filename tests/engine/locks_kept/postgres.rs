@@ -183,6 +183,23 @@ fn a_request_without_time_queues_only_behind_kept_locks() {
 }
 
 #[test]
+fn a_request_without_time_causes_no_deadlock() {
+    let database = Database::open();
+    let (caller, other) = (database.lender(TIMELESS), database.lender(TIMELESS));
+    other.take(request("b", Exclusive, "trying")).unwrap();
+    caller.take(request("a", Exclusive, "victim")).unwrap();
+    // The row of a request that was prolonged just before an ordinary holder took the lock.
+    database.run(
+        "INSERT INTO lock_wait_queue SELECT 'x:1', 'a', 'exclusive', 'trying', NULL, \
+         now() + '1 h', now() + '1 h 500 ms', 0, NULL, session_id, NULL, now(), true, NULL \
+         FROM distributed_locks WHERE holder_id = 'trying'",
+    );
+    let timeout = Some(Duration::from_secs(3));
+    let refused = caller.take(LockRequest { timeout, ..request("b", Exclusive, "victim") });
+    assert!(matches!(refused, Err(LockError::Timeout { .. })), "{refused:?}");
+}
+
+#[test]
 fn a_short_timeout_outlasts_an_idle_lock() {
     let database = Database::open();
     let (caller, other) = (database.lender(TIMELESS), database.lender(TIMELESS));

@@ -106,7 +106,7 @@ async def freeze_before_effect(journal, kind):
 
 async def freeze_on_route(journal):
     store = Steps("left")
-    async with CoordinationService({"left": store}, journal=journal) as service:
+    async with CoordinationService({"left": store}, journal=journal, config=SHORT) as service:
         saga = change("SAGA_CHOREOGRAPHY", "old")
         saga.operations[0]["compensation"], saga.timeout_seconds = True, 5
         # The first saga creates the tables of the bus.
@@ -116,7 +116,6 @@ async def freeze_on_route(journal):
         caller = asyncio.create_task(service.coordinate_transaction(saga))
         await until(lambda: store.calls)
         os.kill(os.getpid(), signal.SIGSTOP)
-        store.gate.set()
         await caller
 
         async def is_idle():
@@ -207,9 +206,11 @@ async def test_a_replaced_owner_changes_no_store_once_its_request_is_removed(pos
 async def test_a_replaced_owner_drops_a_choreographed_saga_that_was_removed(postgres):
     journal = journal_dsn(postgres)
     with frozen("freeze_on_route", journal) as process:
+        stopped_at = time.monotonic()
         async with CoordinationService({"left": Steps("left")}, journal=journal) as service:
             await service.wait_for("reused")
             await until(lambda: Internals(service).remove_finished(0))
+            await until(lambda: time.monotonic() > stopped_at + 6.5, "the end of the retention")
             assert await resume(process) == "idle"
 
 

@@ -206,7 +206,7 @@ class Deadlock:
 
 
 class IDistributedLockManager(ABC):
-    """The interface of a lock manager, which grants locks on named resources in FIFO order.
+    """The interface of a lock manager, which grants locks on named resources.
 
     Examples:
         >>> async def is_first(locks: IDistributedLockManager) -> bool:

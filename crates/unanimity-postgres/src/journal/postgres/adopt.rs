@@ -61,6 +61,9 @@ pub(crate) async fn adopt(
     if inner.adoptions.fetch_add(1, Ordering::Relaxed).is_multiple_of(DELETE_DEAD_EVERY) {
         let instances = instances::list(connection, inner, None).await?;
         instances::delete_dead(connection, &instances.dead).await?;
+        if !instances.dead.is_empty() {
+            inner.queue.listener.owner_died();
+        }
     }
     // Usually there is nothing to adopt. Every process polls once per second, so the cost of a poll
     // must not grow with the number of processes.

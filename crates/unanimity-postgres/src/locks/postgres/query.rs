@@ -11,6 +11,7 @@ use tokio_postgres::Row;
 
 use super::command::{Query, QueryKind, Renewal, micros, timestamp};
 use super::connection::{Connection, QueryError};
+use super::kept::YIELD_TIME;
 use super::kept::orphans::cancel_inherited;
 use super::shared::{Inner, State};
 use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
@@ -56,6 +57,7 @@ const CLAIMS: &str = "\
         FROM lock_wait_queue q WHERE q.deadlock IS NULL \
      ) AS c WHERE ";
 
+const IS_WAITED: &str = "c.resource_id IN (SELECT w.resource_id FROM lock_wait_queue w)";
 const ORDER: &str = " ORDER BY c.resource_id, c.part, c.place";
 
 /// A row, both as a claim for the locking rules and as information for display.
@@ -229,8 +231,15 @@ pub async fn read_tables(server: &Server) -> Result<LockTables, LockError> {
 
 /// The claims on all resources that have waiters.
 pub(super) async fn waited_claims(connection: &Connection) -> Result<Vec<Row>, QueryError> {
-    let waited = "c.resource_id IN (SELECT w.resource_id FROM lock_wait_queue w)";
-    connection.query(&format!("{CLAIMS} {waited} {ORDER}"), &[]).await
+    connection.query(&format!("{CLAIMS} {IS_WAITED} {ORDER}"), &[]).await
+}
+
+/// Like [`waited_claims`], without the waits that end soon anyway. A request that has asked not to
+/// wait may be among those, and must not make another requester the victim of a deadlock.
+pub(super) async fn lasting_claims(connection: &Connection) -> Result<Vec<Row>, QueryError> {
+    let short = YIELD_TIME.as_millis() + 1;
+    let is_lasting = format!("(c.part = 0 OR c.until > c.since + interval '{short} ms')");
+    connection.query(&format!("{CLAIMS} {IS_WAITED} AND {is_lasting} {ORDER}"), &[]).await
 }
 
 /// The rows, with claims whose requesters are told apart from others with their names.
