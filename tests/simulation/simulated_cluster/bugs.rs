@@ -82,10 +82,10 @@ impl Bug {
     pub(super) fn caught_at(self) -> u64 {
         match self {
             Self::GrantWithoutMajority | Self::StaleRead | Self::TokenReuse => 0,
-            Self::DecisionOverwritten => 1,
-            Self::NoSync | Self::FirstWaitNotWoken | Self::SharedIntentRefused => 2,
-            Self::VoteLost => 4,
-            Self::ExpiryByWallClock => 5,
+            Self::ExpiryByWallClock | Self::FirstWaitNotWoken | Self::VoteLost => 2,
+            Self::SharedIntentRefused => 3,
+            Self::NoSync => 4,
+            Self::DecisionOverwritten => 5,
             Self::LocksEndWithSession => 23,
             Self::AdoptionWithoutEpoch => 93,
         }

@@ -5,7 +5,6 @@
 //! voted in a term does not act in a lower one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -24,8 +23,6 @@ pub(super) struct Monitor {
     pub(super) now: Timestamp,
     pub(super) failure: Option<String>,
     pub(super) trace: Option<Vec<String>>,
-    /// The path differs between runs, so the trace leaves it out.
-    folder: String,
     /// The last entry that any response or read has exposed.
     floor: u64,
     /// The highest vote of each node.
@@ -44,10 +41,9 @@ pub(super) struct Monitor {
 pub(super) struct SharedMonitor(Arc<Mutex<Monitor>>);
 
 impl SharedMonitor {
-    pub(super) fn new(is_traced: bool, folder: &Path) -> Self {
-        let folder = folder.display().to_string();
+    pub(super) fn new(is_traced: bool) -> Self {
         let trace = is_traced.then(Vec::new);
-        let monitor = Monitor { trace, folder, ..Monitor::default() };
+        let monitor = Monitor { trace, ..Monitor::default() };
         Self(Arc::new(Mutex::new(monitor)))
     }
 
@@ -117,7 +113,7 @@ impl Monitor {
         if let Some(trace) = &mut self.trace {
             let micros = u64::try_from(self.now.0).unwrap_or_default();
             let seconds = Duration::from_micros(micros).as_secs_f64();
-            trace.push(format!("{seconds:>8.3}s {}", text.replace(&self.folder, "FOLDER")));
+            trace.push(format!("{seconds:>8.3}s {text}"));
         }
     }
 

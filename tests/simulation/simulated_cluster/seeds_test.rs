@@ -92,8 +92,7 @@ fn one_run() {
         println!("ended: {}", ended.err().unwrap_or_else(|| "well".to_owned()));
         drop(monitor);
         // `exit` runs no destructors.
-        let folder = world.nodes[0].folder.parent().expect("the nodes share a folder");
-        drop(std::fs::remove_dir_all(folder));
+        drop(std::fs::remove_dir_all(&world.folder));
         // This also stops the background threads of the simulated processes.
         std::process::exit(0);
     });

@@ -77,7 +77,7 @@ pub(super) struct World {
     pub(super) stores: Vec<Store>,
     pub(super) requests: Vec<RequestParts>,
     pub(super) reported: BTreeMap<CoordinationId, Vec<OutcomeKind>>,
-    _folder: tempfile::TempDir,
+    pub(super) folder: tempfile::TempDir,
 }
 
 impl Deref for World {
@@ -94,22 +94,25 @@ impl DerefMut for World {
     }
 }
 
-/// Uses a RAM disk if available, since nothing needs to outlive the run.
+/// Uses a RAM disk if available, since nothing needs to outlive the run. The folder becomes the
+/// working directory, because its random name must not appear in the nodes' messages.
 fn folder() -> tempfile::TempDir {
     let made = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-    made.expect("a folder can be made")
+    let made = made.expect("a folder can be made");
+    std::env::set_current_dir(&made).expect("the folder is there");
+    made
 }
 
 impl World {
     pub(super) fn new(seed: u64, bug: Option<Bug>, is_traced: bool) -> Self {
         let mut run = Run::new(seed, bug, FAULTS_END_AT);
         let folder = folder();
-        let monitor = SharedMonitor::new(is_traced, folder.path());
+        let monitor = SharedMonitor::new(is_traced);
         audit_by(Rc::new(Audit::new(monitor.clone(), bug)));
         let network = SharedNetwork::new(Random::new(seed.wrapping_add(1 << 40)), monitor.clone());
         let faults = Faults::draw(&mut run.random);
         let node = |name: &&str| Node {
-            folder: folder.path().join(name),
+            folder: PathBuf::from(".").join(name),
             incarnation: 0,
             process: None,
             stalled: None,
@@ -124,7 +127,7 @@ impl World {
             stores: STORES.map(Store::new).into(),
             requests: Vec::new(),
             reported: BTreeMap::new(),
-            _folder: folder,
+            folder,
         };
         world.plan_requests();
         world.plan_faults();
