@@ -303,7 +303,10 @@ async fn a_node_with_a_failed_disk_stops_and_the_others_continue() {
     let node = cluster.node(&leader);
     assert_eq!(decided(node, "before", Commit).await, Ok(Commit));
     node.inner.log.fail_disk();
+    // Otherwise the two followers could commit the entry before the leader's sync has failed.
+    cluster.net.isolate(&leader);
     let answer = decided(node, "x", Commit).await;
+    cluster.net.heal();
     assert!(matches!(answer, Err(ClusterError::Unknown { .. } | ClusterError::Stopped { .. })));
     let stopped = decided(node, "y", Commit).await;
     assert!(matches!(stopped, Err(ClusterError::Stopped { .. })), "{stopped:?}");

@@ -49,7 +49,7 @@ pub(super) type Raft = openraft::Raft<Types, StateMachine>;
 /// The content of a snapshot.
 pub(super) struct SnapshotData {
     pub(super) bytes: Vec<u8>,
-    /// If the snapshot has come from another node, the name under which its archive rows are staged.
+    /// For a snapshot from another node, the name under which its archive rows are staged.
     pub(super) transfer: String,
 }
 

@@ -93,8 +93,8 @@ impl LogStore {
         file.is_ok_and(|it| matches!(it.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    /// Makes the log continue the snapshot, which covers everything up to `through`. Fails if one of
-    /// the two directories has been deleted.
+    /// Makes the log continue the snapshot, which covers everything up to `through`. Fails if one
+    /// of the two directories has been deleted.
     pub(super) fn follow_snapshot(&self, through: Option<LogId>) -> Result<(), String> {
         let purged = self.lock().purged;
         if purged > through {

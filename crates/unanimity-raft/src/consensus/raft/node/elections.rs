@@ -67,8 +67,8 @@ async fn resume_heartbeats(inner: &Inner) {
     }
 }
 
-/// Asks the other voters for their votes, until those that `accepts` form a majority with this node,
-/// or all have responded.
+/// Asks the other voters for their votes, until those that `accepts` form a majority with this
+/// node, or all have responded.
 async fn majority_responds(inner: &Inner, accepts: impl Fn(Vote) -> bool + Copy) -> bool {
     let stored = inner.membership();
     let membership = stored.membership();

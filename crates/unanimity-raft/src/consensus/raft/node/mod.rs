@@ -174,8 +174,8 @@ impl Inner {
         self.raft.server_metrics().borrow_watched().vote
     }
 
-    /// Runs `work`, or returns `None` if this node loses its leadership first. Openraft responds for
-    /// an entry only when the next leader has committed or replaced it on this node.
+    /// Runs `work`, or returns `None` if this node loses its leadership first. Openraft responds
+    /// for an entry only when the next leader has committed or replaced it on this node.
     pub(super) async fn while_leading<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut server = self.raft.server_metrics();
         let leader = server.borrow_and_update().vote.leader_id;
