@@ -85,9 +85,8 @@ impl Bug {
             Self::ExpiryByWallClock | Self::FirstWaitNotWoken | Self::VoteLost => 2,
             Self::SharedIntentRefused => 3,
             Self::NoSync => 4,
-            Self::DecisionOverwritten => 5,
+            Self::AdoptionWithoutEpoch | Self::DecisionOverwritten => 5,
             Self::LocksEndWithSession => 23,
-            Self::AdoptionWithoutEpoch => 93,
         }
     }
 
