@@ -127,8 +127,7 @@ def plain_point(value: Any, *more: str) -> dict[str, Any]:
         point = plain_json({**value, "vector": None}) | {"vector": arrays}
     else:
         point = plain_json(dict(value))
-    point["payload"] = point.get("payload") or {}
-    return point
+    return {**point, "payload": point.get("payload") or {}}
 
 
 def plain_json(value: Any) -> Any:

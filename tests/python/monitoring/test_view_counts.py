@@ -25,7 +25,6 @@ from unanimity import (
     sync,
 )
 from unanimity._observe.history.records import frame_of
-from unanimity._operate.control import api
 from unanimity._operate.control.client import ServiceClient
 from unanimity._runtime.blocking import Blocking
 from unanimity._views.data import as_plain

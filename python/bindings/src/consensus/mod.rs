@@ -396,7 +396,7 @@ impl NodeSource for StatusReader {
     }
 
     fn members_gone(&self) -> Vec<String> {
-        self.status().as_ref().map(members_gone).unwrap_or_default()
+        self.status().as_ref().map_or_default(members_gone)
     }
 }
 

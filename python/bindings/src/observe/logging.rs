@@ -94,7 +94,7 @@ pub(crate) fn start() {
         // The hook affects only this extension module, which has a separate copy of the standard
         // library.
         panic::set_hook(Box::new(|panic| {
-            let place = panic.location().map(ToString::to_string).unwrap_or_default();
+            let place = panic.location().map_or_default(ToString::to_string);
             let words = panic.payload();
             let text = words.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| words.downcast_ref::<&str>().copied()).unwrap_or("?");

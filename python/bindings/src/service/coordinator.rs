@@ -725,9 +725,9 @@ impl Coordinator {
     /// `age` seconds.
     fn read_alerts(&self, py: Python<'_>, age: f64, future: Py<PyAny>) -> PyResult<()> {
         let alert_counters = self.alert_counters.clone();
-        let gone = self.numbers.node.as_ref().map(|it| it.members_gone()).unwrap_or_default();
+        let gone = self.numbers.node.as_ref().map_or_default(|it| it.members_gone());
         let make = move |py: Python<'_>, open: OpenWork| {
-            let counts = alert_counters.map(|counters| counters.read()).unwrap_or_default();
+            let counts = alert_counters.map_or_default(|counters| counters.read());
             alert_inputs::reading(py, &counts, &open, &gone)
         };
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();

@@ -75,7 +75,7 @@ pub(crate) struct Shared {
 impl Shared {
     fn with_wake<T: Default>(&self, action: impl FnOnce(&WakeSignal) -> T) -> T {
         let wake = self.wake.read().unwrap_or_else(PoisonError::into_inner);
-        wake.as_ref().map(action).unwrap_or_default()
+        wake.as_ref().map_or_default(action)
     }
 
     pub(crate) fn push(&self, item: Item) {

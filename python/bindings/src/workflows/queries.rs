@@ -416,7 +416,7 @@ fn row_with_arguments(py: Python<'_>, stored: &StoredCoordination) -> PyResult<P
 /// Converts a run to the dict for `WorkflowSummary`.
 pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py<PyAny>> {
     let (request, row) = (&stored.request, PyDict::new(py));
-    let status = stored.run.as_ref().map(|run| Arc::clone(&run.status)).unwrap_or_default();
+    let status = stored.run.as_ref().map_or_default(|run| Arc::clone(&run.status));
     let strings = |texts: &[Text]| texts.iter().map(ToString::to_string).collect::<Vec<_>>();
     row.set_item("id", request.id.as_str())?;
     row.set_item("workflow", request.operations.first().map(|it| it.kind.as_str()))?;

@@ -39,7 +39,7 @@ pub(crate) fn slot_stalls(
                 }
                 Need::Summary(id) => examination.add_summary(id.clone(), outline_of(&id)?),
                 Need::Log(id) => {
-                    let summary = outline_of(&id)?.map(|it| it.summary).unwrap_or_default();
+                    let summary = outline_of(&id)?.map_or_default(|it| it.summary);
                     examination.add_log(&id, RunLog { summary, ..log_of(&id)? });
                 }
             }

@@ -119,7 +119,8 @@ def _fields(path: str, before: Any, after: Any) -> Iterator[tuple[str, str, str]
     present = [it for it in (before, after) if it is not _MISSING]
     # Keys of other types can be equal without being the same, like 1 and True.
     if all(type(it) is dict and set(map(type, it)) <= {str} for it in present) and any(present):
-        old, new = ({} if it is _MISSING else it for it in (before, after))
+        old: dict[str, Any] = {} if before is _MISSING else before
+        new: dict[str, Any] = {} if after is _MISSING else after
         for name in old | new:
             yield from _fields(_path(path, name), old.get(name, _MISSING), new.get(name, _MISSING))
     else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
-from typing import Any
+from typing import Any, cast
 
 from ..._base.batches import batches
 from ..._runtime.bridge import in_thread
@@ -73,9 +73,8 @@ class LoadedVectors:
             if not await self._refresh() or not self._is_loadable or len(embedding) != self._length:
                 return None
             if len(self._ids) * self._length > _NUMBERS_MAX:
-                found: list[tuple[str, float]]
                 found = await in_thread(self._search, embedding, limit, among)
-                return found
+                return cast("list[tuple[str, float]]", found)
             return self._search(embedding, limit, among)
 
     @property

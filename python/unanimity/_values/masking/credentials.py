@@ -202,7 +202,8 @@ def _is_sentence(item: object) -> bool:
 
 def _named_secrets(items: Sequence[Any]) -> Iterator[tuple[str, Any]]:
     """Yield the credentials in a command line or in a list of headers, with their names."""
-    for item, following in pairwise([*items, None]):
+    padded: list[Any] = [*items, None]
+    for item, following in pairwise(padded):
         if type(item) in (list, tuple):
             if len(item) == 2 and is_secret_field(item[0]):
                 yield _name_in(item[0]), item[1]

@@ -149,7 +149,7 @@ def _observe(seen: set[str]) -> None:
 def _observe_transcript(seen: set[str]) -> None:
     from langgraph.channels.transcript import TranscriptChannel
 
-    state: Any = TypedDict("state", {"messages": Annotated[list[Any], TranscriptChannel]})
+    state = TypedDict("state", {"messages": Annotated[list[Any], TranscriptChannel]})  # noqa: UP013
     graph: Any = StateGraph(state).add_node("node", lambda _: {}).add_edge(START, "node")
     config = {"configurable": {"thread_id": "unanimity-check"}}
     with tracing_context(enabled=False):
