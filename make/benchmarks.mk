@@ -36,7 +36,7 @@ bench-growth: $(BENCH_VENV)/ready
 	$(MAKE) python RELEASE=1
 	$(BENCH_VENV)/bin/python benches/growth.py $(BENCH)
 
-# make bench-sweep      every feature through each interface, as benches/results/sweep.md (6 minutes); BENCH=memory picks
+# make bench-sweep      every feature through each interface, as benches/results/sweep.md (11 minutes); BENCH=memory picks
 bench-sweep: $(BENCH_VENV)/ready
 	$(MAKE) python RELEASE=1
 	PYTHONPATH=python:benches $(BENCH_VENV)/bin/python -m sweep $(BENCH)
