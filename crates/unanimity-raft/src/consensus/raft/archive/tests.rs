@@ -134,6 +134,10 @@ impl Node {
         leader.archive.read_after(mark, (id, index), &mut send).unwrap();
         let refused = leader.archive.read_after(mark, (id, index - 1), &mut |_| true);
         assert!(refused.unwrap_err().contains("newer snapshot"));
+        let mut later = serde_json::to_value(&parts[0]).unwrap();
+        later["is_first"] = false.into();
+        self.archive.receive(&serde_json::from_value(later).unwrap()).unwrap();
+        assert_eq!(self.archive.has_received(id), Ok(false), "its first part is missing");
         for part in &parts {
             // The first transfer was interrupted.
             self.archive.receive(part).unwrap();

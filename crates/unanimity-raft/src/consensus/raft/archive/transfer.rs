@@ -83,8 +83,10 @@ impl NodeArchive {
                 let sql = "DELETE FROM received WHERE snapshot = ?1";
                 connection.execute(sql, [&part.snapshot])?;
             }
-            let sql = "INSERT INTO received (snapshot, rows) VALUES (?1, ?2)";
-            connection.execute(sql, params![part.snapshot, text]).map(drop)
+            // The installation of another snapshot may have deleted the earlier parts.
+            let sql = "INSERT INTO received (snapshot, rows) SELECT ?1, ?2 \
+                 WHERE ?3 OR EXISTS (SELECT 1 FROM received WHERE snapshot = ?1)";
+            connection.execute(sql, params![part.snapshot, text, part.is_first]).map(drop)
         };
         received().map_err(|error| self.describe(&error))
     }
