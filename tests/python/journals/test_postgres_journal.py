@@ -300,3 +300,22 @@ def test_a_new_database_that_lacks_characters_is_refused_and_an_older_one_refuse
     assert ddl.returncode == 0, ddl.stderr
     postgres.query("older", ddl.stdout)
     asyncio.run(older())
+
+
+def test_the_bus_frees_a_stream_that_was_claimed_for_an_ended_session(
+    postgres: PostgresCluster,
+) -> None:
+    database = postgres.create_database()
+
+    async def scenario() -> None:
+        heard: asyncio.Queue = asyncio.Queue()
+        async with PostgresEventBus(postgres.dsn(database)) as bus:
+            await bus.subscribe("PAID", heard.put, group="mail")
+        async with PostgresEventBus(postgres.dsn(database)) as bus:
+            await bus.publish_event({"type": "PAID"})
+            # The state that a claim leaves if it arrives after the end of its session.
+            assert postgres.query(database, "UPDATE bus_lines SET owner = 1 RETURNING stream")
+            await bus.subscribe("PAID", heard.put, group="mail")
+            assert (await asyncio.wait_for(heard.get(), 15))["type"] == "PAID"
+
+    asyncio.run(scenario())

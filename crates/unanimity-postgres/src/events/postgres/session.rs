@@ -46,10 +46,13 @@ const RETAIN_BATCH: i32 = 2_000;
 
 const HEARTBEAT: &str =
     "UPDATE bus_sessions SET beat = beat + 1 WHERE session_id = $1 RETURNING beat";
-/// The lock is released at the end of the statement.
+/// The lock is released at the end of the statement. A delayed claim can arrive after its session
+/// has ended, so an owner without a session is listed as a disconnected session.
 const OTHERS: &str = "SELECT session_id, beat, pg_try_advisory_xact_lock(\
      hashtextextended('unanimity_bus_session ' || session_id, 0)) \
-     FROM bus_sessions WHERE session_id <> $1";
+     FROM bus_sessions WHERE session_id <> $1 \
+     UNION ALL SELECT DISTINCT owner, 0::bigint, true FROM bus_lines \
+     WHERE owner IS NOT NULL AND owner NOT IN (SELECT session_id FROM bus_sessions)";
 const END: &str = "SELECT unanimity_bus_end($1, $2)";
 const RECONCILE: &str = "SELECT * FROM unanimity_bus_reconcile($1, $2, $3)";
 const RETAIN: &str = "SELECT unanimity_bus_retain($1, $2, $3, $4)";
