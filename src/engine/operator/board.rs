@@ -61,6 +61,8 @@ struct Pending {
     /// The new value of each key, or `None` to delete it.
     changes: BTreeMap<String, Option<String>>,
     refusals: VecDeque<(String, Unstarted)>,
+    /// The write in progress, which is repeated if it fails or the journal closes first.
+    in_flight: NoteChange,
     /// The keys of the requests that are shown as waiting.
     waiting: HashMap<CoordinationId, String>,
     has_writer: bool,
@@ -71,6 +73,14 @@ struct Pending {
 impl Pending {
     fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.refusals.is_empty()
+    }
+
+    fn requeue(&mut self) {
+        let change = std::mem::take(&mut self.in_flight);
+        let puts = change.put.into_iter().map(|(key, value)| (key, Some(value)));
+        for (key, value) in puts.chain(change.delete.into_iter().map(|key| (key, None))) {
+            self.changes.entry(key).or_insert(value);
+        }
     }
 
     fn take(&mut self, refusals_max: usize) -> NoteChange {
@@ -103,21 +113,20 @@ impl Board {
             let mut pending = lock(&self.pending);
             // Refusals must not accumulate here while writes fail.
             let room = BATCH.saturating_sub(pending.changes.len());
-            pending.take(room)
+            pending.in_flight = pending.take(room);
+            pending.in_flight.clone()
         };
         if change.is_empty() {
             return Ok(());
         }
-        let written = match answer_of(|reply| screen(journal, change.clone(), reply)).await {
+        let written = match answer_of(|reply| screen(journal, change, reply)).await {
             Ok(screened) => answer_of(|reply| port.post_notices(screened, reply)).await,
             Err(error) => Err(error),
         };
-        if written.is_err() {
-            let puts = change.put.into_iter().map(|(key, value)| (key, Some(value)));
-            let mut pending = lock(&self.pending);
-            for (key, value) in puts.chain(change.delete.into_iter().map(|key| (key, None))) {
-                pending.changes.entry(key).or_insert(value);
-            }
+        let mut pending = lock(&self.pending);
+        match written {
+            Ok(()) => pending.in_flight = NoteChange::default(),
+            Err(_) => pending.requeue(),
         }
         written
     }
@@ -134,6 +143,7 @@ impl Board {
     /// Queues the last write of a journal that is about to close. This call blocks.
     pub(crate) fn close(&self, journal: &dyn Journal) {
         let mut pending = lock(&self.pending);
+        pending.requeue();
         let waiting = std::mem::take(&mut pending.waiting);
         pending.changes.extend(waiting.into_values().map(|key| (key, None)));
         let change = pending.take(usize::MAX);
