@@ -117,25 +117,31 @@ impl Core {
         let step = step.ok().filter(|_| slip.work == Work::Compensate);
         let hop = Hop { slip, route, operation, carried_for, reply };
         let submit = self.reply(move |core, request: Result<_, EngineError>| match request {
-            Ok(request) => core.submit_unless_removed(hop, request),
+            Ok(request) => core.submit_unless_outdated(hop, request),
             Err(error) => hop.reply.send(failed(error)),
         });
         self.inherit_stores(request, step, submit);
     }
 
-    /// An old slip may have outlasted its saga, and then no hop's id would show that it has run.
-    fn submit_unless_removed(&self, hop: Hop, request: Arc<CoordinationRequest>) {
-        let most = self.unseen_max().filter(|_| self.has_all_hops());
-        let is_old = |at: &Timestamp| most.is_some_and(|most| self.clock.now().since(*at) > most);
-        let Some(began_at) = hop.slip.began_at.filter(is_old) else {
+    /// A slip may have outlasted its saga, and then no hop's id would show that it has run. If the
+    /// id has been reused, it would also change the data of the later saga.
+    fn submit_unless_outdated(&self, hop: Hop, request: Arc<CoordinationRequest>) {
+        let most = self.unseen_max();
+        let is_old = |at: Timestamp| most.is_some_and(|most| self.clock.now().since(at) > most);
+        let is_in_question =
+            |at: &Timestamp| self.has_all_hops() && (hop.carried_for.is_none() || is_old(*at));
+        let Some(began_at) = hop.slip.began_at.filter(is_in_question) else {
             return self.submit_hop(hop, request);
         };
-        let saga = hop.slip.request.id.clone();
-        let is_open =
-            move |it: &StoredCoordination| it.completed_at.is_none() && it.created_at <= began_at;
+        let (saga, is_old) = (hop.slip.request.id.clone(), is_old(began_at));
+        let is_outdated = move |saga: Option<&StoredCoordination>| {
+            let is_open = saga.is_some_and(|it| it.completed_at.is_none());
+            // A recent saga that the journal has lost still runs to its end.
+            saga.is_some_and(|it| it.created_at > began_at) || (is_old && !is_open)
+        };
         let reply = self.reply(move |core, found: Result<Vec<_>, JournalError>| match found {
-            Ok(found) if found.iter().any(is_open) => core.submit_hop(hop, request),
-            Ok(_) => hop.reply.send(HopEnd::Outdated),
+            Ok(found) if is_outdated(found.first()) => hop.reply.send(HopEnd::Outdated),
+            Ok(_) => core.submit_hop(hop, request),
             Err(error) => hop.reply.send(failed(error)),
         });
         self.ports.journal.find_states(vec![saga], reply);

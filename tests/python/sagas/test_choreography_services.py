@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,7 @@ from unanimity import (
     InvalidRequest,
     JournalEventBus,
     OperationResult,
+    Permanent,
 )
 from unanimity._coordination.internals import Internals
 from waiting import until
@@ -35,6 +37,11 @@ class Store:
     async def compensate_operation(self, request):
         self.log.append(f"undo {self.store_name}")
         return OperationResult(self.store_name, "SUCCESS")
+
+
+class Rejecting(Store):
+    async def execute_operation(self, request):
+        raise Permanent("planted")
 
 
 def service_with(store, tmp_path):
@@ -125,4 +132,30 @@ async def test_a_slip_that_outlasts_its_saga_is_dropped(tmp_path):
         await bus.publish_event(slips[0] | {"event_id": "again"})
         # Its slip is delivered after that one.
         assert (await front.coordinate_transaction(replace(request, coordination_id="s2"))).success
+    assert log == ["do pay"] * 2
+
+
+async def test_a_slip_of_a_lost_saga_does_not_undo_a_finished_saga_with_its_id(tmp_path):
+    log, slips = [], []
+
+    @asynccontextmanager
+    async def deployment(journal):
+        stores = {"pay": Store("pay", log), "ship": Rejecting("ship", [])}
+        async with (
+            JournalEventBus(journal) as bus,
+            CoordinationService(stores, journal=journal),
+            CoordinationService({}, journal=journal) as front,
+        ):
+            yield bus, lambda it: front.coordinate_transaction(replace(it, timeout_seconds=600))
+
+    async with deployment(tmp_path / "lost.db") as (bus, run):
+        await bus.subscribe("unanimity.step:pay", slips.append)
+        assert not (await run(saga("pay", "ship"))).success
+        await until(lambda: len(slips) == 2, "the slip of the compensation")
+    log.clear()
+    async with deployment(tmp_path / "new.db") as (bus, run):
+        assert (await run(saga("pay"))).success
+        await bus.publish_event(slips[1])
+        # Its slip is delivered after that one.
+        assert (await run(replace(saga("pay"), coordination_id="s2"))).success
     assert log == ["do pay"] * 2
