@@ -259,6 +259,31 @@ async def test_snapshots_show_a_single_point_in_time(sql_stores: dict[str, Any])
                 assert (row, await sold(at)) == ({"amount": 1}, [1, 1])
 
 
+@pytest.mark.parametrize("sql_stores", ["postgres", "mysql"], indirect=True)
+@on_a_loop
+async def test_consecutive_snapshots_reuse_a_connection_which_is_then_closed(sql_stores):
+    store, used = sql_stores["orders"], []
+    own, every = (
+        ("SELECT pg_backend_pid() AS id", "SELECT pid AS id FROM pg_stat_activity")
+        if isinstance(store, PostgresStore)
+        else ("SELECT connection_id() AS id", "SELECT id FROM information_schema.processlist")
+    )
+
+    async def has_reused():
+        await sell(service)
+        async with service.snapshots() as at:
+            used.extend(row["id"] for row in await at["orders"].fetch(own))
+            assert await sold(at) == [len(used)] * 2
+        return used[-1] in used[:-1]
+
+    async def are_closed():
+        return not {row["id"] for row in await store.fetch(every)} & set(used)
+
+    async with CoordinationService(sql_stores, journal="memory:") as service:
+        await until(has_reused, "a snapshot on an earlier connection")
+        await until(are_closed, "the end of the connections")
+
+
 @on_a_loop
 async def test_snapshots_are_rejected_for_unsupported_stores(tmp_path: Path) -> None:
     stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "files")}

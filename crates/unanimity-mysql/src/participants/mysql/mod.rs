@@ -266,7 +266,9 @@ impl Dialect for MySql {
     }
 
     async fn end_snapshot(lease: &mut Lease) -> Result<(), String> {
-        text::run(&mut lease.session().conn, "ROLLBACK").await.map(drop).map_err(String::from)
+        text::run(&mut lease.session().conn, "ROLLBACK").await.map_err(String::from)?;
+        lease.mark_clean();
+        Ok(())
     }
 
     async fn fetch_in(

@@ -94,7 +94,7 @@ pub trait Dialect:
     /// Begins a transaction that reads from a snapshot taken now.
     fn begin_snapshot(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Ends that transaction, and marks the lease as clean if the pool can reuse it.
+    /// Ends that transaction, and marks the lease as clean.
     fn end_snapshot(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Reads rows in the current transaction, which stays open even if the statement fails.

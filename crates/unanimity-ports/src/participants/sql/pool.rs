@@ -34,7 +34,7 @@ const RESERVATION_MAX: Duration = Duration::from_secs(5);
 /// If connecting takes longer, a pooler is probably making the client wait.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
 
-/// Like [`Connector::IDLE_MAX`], behind a pooler.
+/// Like [`Connector::IDLE_MAX`], behind a pooler or outside the pool.
 const BORROWED_IDLE_MAX: Duration = Duration::from_millis(250);
 
 /// What a connection is leased for.
@@ -114,6 +114,8 @@ pub struct Pool<S: Connector> {
     min: usize,
     max: usize,
     idle: Mutex<Vec<Idle<S::Session>>>,
+    /// The dedicated connections that have just been returned.
+    spare: Mutex<Vec<Idle<S::Session>>>,
     all: Arc<Semaphore>,
     work: Arc<Semaphore>,
     is_closed: AtomicBool,
@@ -141,6 +143,7 @@ impl<S: Connector> Pool<S> {
             min,
             max,
             idle: Mutex::new(Vec::new()),
+            spare: Mutex::new(Vec::new()),
             all: Arc::new(Semaphore::new(max)),
             work: Arc::new(Semaphore::new(max - reserved)),
             is_closed: AtomicBool::new(false),
@@ -235,18 +238,33 @@ impl<S: Connector> Pool<S> {
         self.rejection_within(OPEN_WAIT)
     }
 
-    /// Opens a connection outside the pool, for long-running use. It is closed afterwards.
+    /// Leases a connection outside the pool, for long-running use. It is closed afterwards, unless
+    /// another such lease follows at once.
     pub async fn lease_dedicated(self: &Arc<Self>) -> Result<Lease<S>, String> {
         self.check_open()?;
-        let (pool, session) = (self.clone(), Some(self.connector.open().await?));
-        Ok(Lease {
-            pool,
-            session,
-            idle: None,
-            is_clean: false,
-            is_discarded: true,
-            permits: vec![],
-        })
+        let spare = lock(&self.spare).pop();
+        let session = if let Some(Idle { mut session, since }) = spare
+            && self.connector.is_alive(&mut session, since.elapsed()).await
+        {
+            session
+        } else {
+            self.connector.open().await?
+        };
+        let (pool, session, permits) = (self.clone(), Some(session), Vec::new());
+        Ok(Lease { pool, session, idle: None, is_clean: false, is_discarded: false, permits })
+    }
+
+    fn keep_spare(self: &Arc<Self>, session: S::Session) {
+        let Some(runtime) = Handle::try_current().ok().filter(|_| !self.is_closed()) else {
+            return;
+        };
+        lock(&self.spare).push(Idle { session, since: Instant::now() });
+        let pool = Arc::downgrade(self);
+        runtime.spawn_boxed(async move {
+            sleep(BORROWED_IDLE_MAX).await;
+            let Some(pool) = pool.upgrade() else { return };
+            lock(&pool.spare).retain(|it| it.since.elapsed() < BORROWED_IDLE_MAX);
+        });
     }
 
     fn check_open(&self) -> Result<(), String> {
@@ -272,7 +290,7 @@ impl<S: Connector> Pool<S> {
 
     /// Closes idle connections, for example after a server restart.
     pub fn drop_idle(&self) {
-        let idle = std::mem::take(&mut *lock(&self.idle));
+        let idle = [&self.idle, &self.spare].map(|it| std::mem::take(&mut *lock(it)));
         drop(idle);
     }
 
@@ -411,22 +429,24 @@ impl<S: Connector> Lease<S> {
 
 impl<S: Connector> Drop for Lease<S> {
     fn drop(&mut self) {
-        if !self.permits.is_empty() {
+        let is_dedicated = self.permits.is_empty();
+        if !is_dedicated {
             self.pool.leased.fetch_sub(1, Ordering::Relaxed);
         }
         if !self.is_clean || self.is_discarded {
             return;
         }
+        let give_back = if is_dedicated { Pool::keep_spare } else { Pool::push };
         if let (Some(reset), Ok(runtime)) = (S::reset(&mut self.session), Handle::try_current()) {
             let (pool, permits) = (self.pool.clone(), std::mem::take(&mut self.permits));
             runtime.spawn_boxed(async move {
                 if let Some(session) = reset.await {
-                    pool.push(session);
+                    give_back(&pool, session);
                 }
                 drop(permits);
             });
         } else if let Some(session) = self.session.take() {
-            self.pool.push(session);
+            give_back(&self.pool, session);
         }
     }
 }

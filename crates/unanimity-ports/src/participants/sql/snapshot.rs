@@ -1,7 +1,7 @@
 //! A snapshot of the committed rows, implemented as a transaction that stays open.
 //!
-//! Invariants: only a brief snapshot takes its connection from the pool; the connection returns
-//! there only once the transaction has ended.
+//! Invariants: only a brief snapshot takes its connection from the pool; a connection is
+//! reused only once the transaction has ended.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl<D: Dialect> SqlSnapshot<D> {
 impl<D: Dialect> Drop for SqlSnapshot<D> {
     fn drop(&mut self) {
         // A forked child has no runtime, and must not use its parent's connection.
-        if !self.is_brief || self.process != std::process::id() {
+        if self.process != std::process::id() {
             return;
         }
         let open = Arc::clone(&self.open);
