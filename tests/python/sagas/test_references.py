@@ -108,6 +108,7 @@ async def test_every_step_and_compensation_gets_the_result(
     [
         *((it, [FIRST, put([(ID,)])]) for it in (TWO_PHASE, EVENTUAL)),
         (EVENTS, [{"store": "to", "type": "made", "stream": "s", "data": {"id": ID}}]),
+        (SAGA, [put(1, compensation={"type": "put", "key": "k", "value": ID}), FIRST]),
         *(
             (kind, operations)
             for kind in (SAGA, CHOREOGRAPHY)

@@ -52,6 +52,8 @@ pub(super) fn check(
 ) -> Result<bool, Invalid> {
     let (operations, is_saga) = (&request.operations, request.kind.is_saga());
     let (predecessors, mut has_any) = (LazyCell::new(|| predecessors_of(request)), false);
+    // A routing slip keeps all results on its way back.
+    let sees_later_results = request.kind == CoordinationType::SagaChoreography;
     for (index, operation) in operations.iter().enumerate() {
         let is_built_in = request.kind != CoordinationType::EventSourcing
             && stores.get(&operation.store).is_some_and(|it| it.is_built_in);
@@ -76,7 +78,10 @@ pub(super) fn check(
                     None => "but the saga has no step with that operation_id",
                     _ if !is_reference(map) => "but a reference has only '$result' and 'path'",
                     _ if !is_resolved(field, is_built_in) => "but a result cannot be used there",
-                    Some(target) if !is_undoing && follows(&predecessors, target, index) => {
+                    Some(target)
+                        if follows(&predecessors, target, index)
+                            && !(is_undoing && (target == index || sees_later_results)) =>
+                    {
                         "but that step does not run before it; reorder the steps"
                     }
                     Some(_) => {
