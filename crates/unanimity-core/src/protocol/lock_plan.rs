@@ -2,9 +2,9 @@
 //!
 //! Only "strong" requests take locks. Each operation locks `<store>/<key>` for its keys (see
 //! `model/key.rs`), in shared mode if its `access` is "read" and in exclusive mode otherwise. A
-//! saga's step also locks those of its compensation. Each operation takes the matching intent lock
-//! on its store. A keyless operation therefore conflicts only with coordinations that lock the
-//! entire store.
+//! saga's step also locks those of its compensation, and then locks all of them exclusively. Each
+//! operation takes the matching intent lock on its store. A keyless operation therefore conflicts
+//! only with coordinations that lock the entire store.
 //!
 //! A *change*, which is an application's eventual request, locks its keys in the exclusive intent
 //! mode instead. That excludes transactions and lock blocks, but neither other changes, which
@@ -114,6 +114,12 @@ fn remove_replaced_keys(body: &mut Value) {
     }
 }
 
+/// Whether an operation can share its locks. The operation that compensates a step may write.
+fn only_reads(operation: &Operation, is_step: bool) -> bool {
+    let is_undone = || matches!(operation.body.get("compensation"), Some(Value::Map(_)));
+    operation.is_read() && !(is_step && is_undone())
+}
+
 /// The modes on a store and on its key.
 fn modes(is_shared: bool) -> (LockMode, LockMode) {
     if is_shared {
@@ -130,7 +136,7 @@ pub fn for_each_lock(
     mut add: impl FnMut(ResourceId, LockMode),
 ) {
     let (store, keys) = (&operation.store, operation.keys());
-    let (mut intent, mut mode) = modes(operation.is_read());
+    let (mut intent, mut mode) = modes(only_reads(operation, kind.is_saga()));
     if kind == CoordinationType::EventualConsistency {
         if keys.is_empty() {
             return;
@@ -154,7 +160,7 @@ pub fn key_fields(operation: &Operation) -> impl Iterator<Item = &Value> {
 
 /// The lock of a *late key*, which only the result of an earlier step reveals.
 pub fn late_lock(operation: &Operation, key: &str) -> (ResourceId, LockMode) {
-    (ResourceId::of_key(&operation.store, key), modes(operation.is_read()).1)
+    (ResourceId::of_key(&operation.store, key), modes(only_reads(operation, true)).1)
 }
 
 #[cfg(test)]
