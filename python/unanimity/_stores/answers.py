@@ -37,7 +37,11 @@ def _has_failure_status(answer: Any) -> bool:
     if type(answer) is tuple and len(answer) == 2:
         return answer[0] is False and isinstance(answer[1], (str, BaseException))
     words = (_word(answer), _word(_field(answer, "status")))
-    return not _FAILURES.isdisjoint(words) or any(_field(answer, it) is False for it in _FLAGS)
+    return not _FAILURES.isdisjoint(words) or _has_false_flag(answer)
+
+
+def _has_false_flag(answer: Any) -> bool:
+    return any(_field(answer, it) is False for it in _FLAGS)
 
 
 def _is_false(answer: Any) -> bool:
@@ -46,10 +50,13 @@ def _is_false(answer: Any) -> bool:
 
 
 def states_failure(answer: Any) -> bool:
-    """Whether the return value of a step says that it has failed, or shows that it has not run."""
-    if answer is None:
-        return False
-    return isinstance(answer, BaseException) or iscoroutine(answer) or _has_failure_status(answer)
+    """Whether the result of a step says that it has failed, or shows that it has not run.
+
+    Next to other data, a `status` is that of the data, such as an order that was marked as failed.
+    """
+    if isinstance(answer, BaseException) or iscoroutine(answer) or _has_false_flag(answer):
+        return True
+    return _has_failure_status(answer) and not is_ambiguous(answer)
 
 
 def is_plain_success(answer: Any) -> bool:
@@ -58,12 +65,14 @@ def is_plain_success(answer: Any) -> bool:
 
     # A result of the interface with any other status is invalid.
     is_result = isinstance(answer, (AbortResult, CommitResult, OperationResult, PrepareResult))
-    return not (is_result or _is_false(answer) or states_failure(answer))
+    return not (is_result or is_failure(answer))
 
 
 def is_failure(answer: Any) -> bool:
     """Whether `apply_event` or a cleanup has returned anything that may mean a failure."""
-    return _is_false(answer) or states_failure(answer)
+    if answer is None:
+        return False
+    return _is_false(answer) or _has_failure_status(answer) or states_failure(answer)
 
 
 def is_ambiguous(answer: Any) -> bool:

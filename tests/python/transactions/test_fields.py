@@ -558,13 +558,15 @@ async def test_a_result_that_nothing_reads_fails_only_if_it_says_so(make_service
         *FAILURES,
         *([False, "FAILED", ValueError(), {"status": "FAILED"}] if form == "method" else []),
     ]
+    row = SimpleNamespace(status="failed", session=CURSOR)
+    objects = OBJECTS if form == "method" else [*OBJECTS, row]
     steps = [{}] if kind is EVENTUAL else [{}, {"store": "b", "fails": True}]
     async with make_service({"a": own, "b": Store()}) as service:
-        for number, answer in enumerate([*OBJECTS, *failures]):
+        for number, answer in enumerate([*objects, *failures]):
             calls.clear()
             result = await service.coordinate_transaction(request_of(kind, *steps))
             assert result.final_state.value == ("committed" if kind is EVENTUAL else "aborted")
-            assert len(calls) == (1 if number < len(OBJECTS) else 2), answer
+            assert len(calls) == (1 if number < len(objects) else 2), answer
 
 
 @pytest.mark.parametrize(
