@@ -12,8 +12,9 @@ import logging
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
 from functools import cache
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
@@ -73,6 +74,13 @@ def restored(sample: str, folder: Path) -> Path:
         file.execute("PRAGMA synchronous = OFF")
         file.executescript((SUPPORT / "samples" / sample).read_text(encoding="utf-8"))
     command("restore", backup, "--journal", journal)
+    # The samples stand for journals that are upgraded in place.
+    with closing(sqlite3.connect(journal)) as file, file:
+        file.execute(
+            "UPDATE coordination_transactions "
+            "SET metadata = '{' || substr(metadata, instr(metadata, ',') + 1) "
+            """WHERE metadata LIKE '{"unanimity.restore":%'"""
+        )
     return journal
 
 
@@ -122,9 +130,29 @@ async def is_parked(service: CoordinationService) -> bool:
     return (letters, state) == (["past_pivot//2:0"], "parked")
 
 
-async def finish(journal: Path | str) -> None:
-    """Finish every run, and check its outcome and the calls that it has made."""
+@asynccontextmanager
+async def with_operator(journal):
+    """Open a service, and retry the runs that are parked because a backup lacks their code."""
+
+    async def retry():
+        async for it in service.list_workflows(state="parked"):
+            run = service.get_workflow(it.id)
+            if "does not record its code" in str((await run.describe()).message):
+                await run.retry()
+
     async with opened(journal) as service:
+        retrying = asyncio.ensure_future(until(retry, seconds=inf))
+        try:
+            yield service
+        finally:
+            retrying.cancel()
+            with suppress(asyncio.CancelledError):
+                await retrying
+
+
+async def finish(journal: Path | str, open=opened) -> None:
+    """Finish every run, and check its outcome and the calls that it has made."""
+    async with open(journal) as service:
         assert {it.id async for it in service.list_workflows()} == set(RUNS)
         for number in (2, 3):
             assert await service.send("mailbox", "number", number, id=f"number-{number}")
@@ -173,7 +201,7 @@ def test_runs_continue_from_a_backup_of_a_file(journal: Path, tmp_path: Path) ->
     asyncio.run(resume(journal))
     command("backup", tmp_path / "backup", "--journal", journal)
     command("restore", tmp_path / "backup", "--journal", tmp_path / "other.db")
-    asyncio.run(finish(tmp_path / "other.db"))
+    asyncio.run(finish(tmp_path / "other.db", with_operator))
 
 
 @pytest.mark.parametrize("has_resumed", [False, pytest.param(True, marks=pytest.mark.long)])
@@ -187,7 +215,7 @@ def test_runs_continue_in_postgresql_after_a_move_and_a_restore(
         asyncio.run(resume(first))
     command("backup", tmp_path / "backup", "--journal", first)
     command("restore", tmp_path / "backup", "--journal", second)
-    asyncio.run(finish(second))
+    asyncio.run(finish(second, with_operator))
 
 
 @pytest.mark.long
@@ -210,7 +238,7 @@ def test_runs_continue_from_a_backup_of_a_cluster(
     config = tmp_path / "restored.yaml"
     config.write_text(json.dumps({"coordination_service": {**node, "consensus": members}}))
     command("restore", tmp_path / "backup", "--config", config)
-    asyncio.run(finish(json.dumps(node | members)))
+    asyncio.run(finish(json.dumps(node | members), with_operator))
 
 
 def test_commands_read_runs_without_changing_them(journal: Path) -> None:

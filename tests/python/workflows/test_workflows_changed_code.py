@@ -4,6 +4,7 @@ import asyncio
 import json
 import sys
 from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 from itertools import product
 from types import ModuleType
 
@@ -389,11 +390,23 @@ async def restore(folder):
     return restored
 
 
-async def test_a_restored_run_without_recorded_code_is_reported(tmp_path, caplog):
+async def test_a_restored_run_without_recorded_code_waits_for_a_retry(tmp_path):
     async with service_on(tmp_path) as web:
         await web.start_workflow(durable.remote("program"), id="a")
+    async with service_on(await restore(tmp_path), program("s")) as service:
+        await shows(run := service.get_workflow("a"), "does not record its code")
+        assert not log
+        await run.retry()
+        await until(lambda: log)
+
+
+@pytest.mark.long
+async def test_a_restored_run_that_was_not_due_needs_no_recorded_code(tmp_path):
+    later = datetime.now(timezone.utc) + timedelta(seconds=30)
+    async with service_on(tmp_path) as web:
+        await web.start_workflow(durable.remote("program").options(start_at=later), id="a")
     async with service_on(await restore(tmp_path), program("s")):
-        await until(lambda: log and "does not record its code" in caplog.text)
+        await until(lambda: log)
 
 
 async def test_a_step_is_not_internal_because_of_its_name():

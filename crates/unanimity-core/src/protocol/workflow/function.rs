@@ -233,7 +233,8 @@ impl Workflow {
         let has_waited = !status.topics.is_empty() || status.due.is_some() && !self.is_queued();
         let has_run = has_waited || !history.calls.is_empty() || !history.events.is_empty();
         // Releases that recorded no code marked only some runs with cleanup code, or none.
-        let is_unknown = has_run && history.code.is_none();
+        let is_unknown =
+            has_run && history.code.as_ref().is_none_or(|it| it.fingerprint.is_empty());
         (is_unknown || history.patches.contains(CLEANUP_PATCH)) && !trouble.has_ended
     }
 
@@ -270,7 +271,6 @@ impl Workflow {
         if !self.may_activate(now, effects) {
             return;
         }
-        effects.early.extend(self.warning_of_restore().map(|it| Effect::Run(RunEffect::Warn(it))));
         self.bind_stores();
         self.execution.reset();
         // An attempt may fail before the replay has declared its call again.

@@ -6,6 +6,7 @@
 use super::Workflow;
 use super::status::RETRY_HINT;
 use crate::model::notes::RESTORE_KEY;
+use crate::model::time::Timestamp;
 use crate::model::workflow::history::{Code, Entry, HISTORY_VERSION};
 
 impl Workflow {
@@ -17,34 +18,29 @@ impl Workflow {
             .then_some(Code { fingerprint, accepted_restore })
     }
 
-    /// The recorded code, and the restore because of which it must not change.
+    /// The recorded code, which may be empty, and the restore because of which it must not change.
     fn pinned_code(&self) -> Option<(Code, i64)> {
         let restore = self.assignment.request.metadata.get(RESTORE_KEY)?.as_int()?;
-        let code = self.history.code.clone()?;
-        (code.accepted_restore != Some(restore)).then_some((code, restore))
+        let code = self.history.code.clone().unwrap_or_default();
+        // The mark is the time of the restore. That of a cluster is a log index, far below any time.
+        let was_early = |start: Timestamp| (self.began_at.0..start.0).contains(&restore);
+        let may_have_run = !self.options.start_at.is_some_and(was_early);
+        (may_have_run && code.accepted_restore != Some(restore)).then_some((code, restore))
     }
 
     /// Why this code must not continue the run, if it must not.
     pub(crate) fn reason_of_restore(&self) -> Option<String> {
-        (self.pinned_code()?.0.fingerprint != self.suspicion.code).then(|| {
-            format!(
-                "the run was restored from a backup that does not record this version of its code, \
-                 so it could repeat a step with another idempotency key; start the code that it \
-                 last ran with, or check what it did after the backup, and then {RETRY_HINT}"
-            )
-        })
-    }
-
-    /// A run without recorded code continues, as it did in earlier releases, but not silently.
-    pub(crate) fn warning_of_restore(&self) -> Option<String> {
-        let request = &self.assignment.request;
-        (self.history.code.is_none() && request.metadata.get(RESTORE_KEY).is_some()).then(|| {
-            format!(
-                "the run {} was restored from a backup that does not record its code; if that has \
-                 changed, check whether a step is repeated with another idempotency key",
-                request.id
-            )
-        })
+        let recorded = self.pinned_code()?.0.fingerprint;
+        let (what, remedy) = match recorded.as_str() {
+            "" => ("its code", "confirm that its code has not changed"),
+            _ if recorded == self.suspicion.code => return None,
+            _ => ("this version of its code", "start the code that it last ran with"),
+        };
+        Some(format!(
+            "the run was restored from a backup that does not record {what}, so it could repeat a \
+             step with another idempotency key; {remedy}, or check what it did after the backup, \
+             and then {RETRY_HINT}"
+        ))
     }
 
     /// Records the code that has replayed the run. That needs no record of its own.
