@@ -6,7 +6,7 @@ The rule, the guards and the tickets are described in `protocol/lock_block.rs`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sized
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
@@ -188,7 +188,8 @@ async def _as_holder(service: ServiceCore, request: CoordinationRequest) -> Asyn
         holder = _Holder(service, locks, {it for it in locks if it.resource_id in needed}, held)
         try:
             problem = await problem_with(it for it in around if it not in guarded)
-            lenders, is_holder = lenders_for(service, needed), _holds_under_id(service, request)
+            lenders = lenders_for(service, request.coordination_id, needed)
+            is_holder = _holds_under_id(service, request)
             holder.request = annotated(request, held, guarded, problem, lenders, is_holder)
             yield holder
         finally:
@@ -202,19 +203,28 @@ async def _is_vacated(service: ServiceCore, request: CoordinationRequest, lock: 
     If that fails, the request asks for the lock itself, and gets the error of that wait.
     """
     changes = None if is_change(request) else lock.changes.get(service)
+    with suppress(JournalError):
+        return await blocker_of(service, request, lock.resource_id, changes, lock.borrowers) is None
+    return False
+
+
+async def blocker_of(
+    service: ServiceCore,
+    request: CoordinationRequest,
+    name: str,
+    changes: Deliveries | None,
+    borrowers: Sized = (),
+) -> str | None:
+    """Wait for the earlier requests that use the caller's lock. Says what remains, if anything."""
     timeout: object = request.timeout_seconds
     seconds = min(timeout, _VACATE_SECONDS) if isinstance(timeout, (int, float)) else 0
     until, backoff = monotonic() + seconds, Backoff(*_POLL_SECONDS)
-    with suppress(JournalError):
-        while lock.borrowers or (changes is not None and await changes.hold_key()):
-            failing = await service._call_coordinator(
-                Coordinator.failing_changes, [lock.resource_id]
-            )
-            if not monotonic() < until or (changes is not None and any(failing)):
-                return False
-            await backoff.sleep()
-        return True
-    return False
+    while borrowers or (changes is not None and await changes.hold_key()):
+        [failing] = await service._call_coordinator(Coordinator.failing_changes, [name])
+        if not monotonic() < until or (changes is not None and failing):
+            return str(failing or "an unfinished request of the lock's holder")
+        await backoff.sleep()
+    return None
 
 
 def _uncover_later(

@@ -59,8 +59,8 @@ class Hold:
     """None if the task's waits need not be shown for these locks."""
     kept: Sequence[LentLock] = ()
     """The requester's locks whose blocks have ended."""
-    lendable: Callable[[], Sequence[str]] = tuple
-    """Returns the locks of a transaction that an eventual change may use."""
+    lend: Callable[[str, set[str]], Iterable[str]] | None = None
+    """Takes the id of an eventual change and its locks. Returns those that a transaction lends."""
 
     def waits_for_caller(self) -> bool:
         """Whether the requester releases nothing while the current task is waiting."""
@@ -94,15 +94,15 @@ def may_hold_locks() -> bool:
     return bool(_holds.get() or has_claims() or CURRENT.get() or waiting_thread())
 
 
-def lenders_for(service: ServiceCore, needed: set[str]) -> dict[str, str]:
-    """Return the requesters under which the caller holds these locks outside a lock block."""
+def lenders_for(service: ServiceCore, change: str, needed: set[str]) -> dict[str, str]:
+    """Return the requesters under which the caller holds a change's locks outside a lock block."""
     found = service._built_in_locks()._holders.owners.exclusive_holder(needed)
     holds = holds_in(service)
     if (waiting := waiting_thread()) is not None:
         holds += _of_threads.get(waiting.thread, {}).values()
     for hold in holds:
-        if hold.service is service and hold.requester is not None:
-            found |= dict.fromkeys(needed.intersection(hold.lendable()), hold.requester)
+        if hold.service is service and hold.requester is not None and hold.lend is not None:
+            found |= dict.fromkeys(hold.lend(change, needed), hold.requester)
     return found
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._backends.locks import ActiveLock, IDistributedLockManager, LockAcquisitionResult
-from .._backends.locks.block_locks import LentLock, is_listed
+from .._backends.locks.block_locks import LentLock, is_change, is_listed, needed_by
 from .._backends.locks.failing_changes import watched
 from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import OwnedName, owned_name
@@ -40,7 +40,7 @@ from .._exceptions import (
 from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
 from .._types import CoordinationRequest, LockType
-from .block_requests import Guard, KeyGuard, wanting
+from .block_requests import Deliveries, Guard, KeyGuard, blocker_of, wanting
 from .lock_holders import (
     Hold,
     holds_in,
@@ -283,6 +283,7 @@ class KeyLocks:
         self._forget_thread: Callable[[], object] | None = None
         self._requester_id = requester_id
         self._held: list[ActiveLock] = []
+        self._changes: dict[str, Deliveries] = {}
         self._renewing: asyncio.Future[None] | None = None
         self._has_ended = False
 
@@ -314,7 +315,7 @@ class KeyLocks:
             await run_to_completion(self._release(granted, in_custom))
             timeout = await guard.await_requests(earlier, timeout)
         await self._keep([])
-        hold = Hold(self, service, asyncio.current_task(), id, lendable=self._lendable)
+        hold = Hold(self, service, asyncio.current_task(), id, lend=self._lend)
         note_hold(hold)
         if self._forget_thread is None:
             self._forget_thread = note_hold_of_thread(hold)
@@ -341,8 +342,25 @@ class KeyLocks:
         await self._keep(granted)
         return granted, in_custom
 
-    def _lendable(self) -> list[str]:
-        return [it.resource_id for it in self._held if it.lock_type is not LockType.SHARED]
+    def _lend(self, change: str, needed: set[str]) -> set[str]:
+        names = needed & {
+            it.resource_id for it in self._held if it.lock_type is not LockType.SHARED
+        }
+        for name in names.difference(self._service.stores):
+            self._changes.setdefault(name, Deliveries(self._service, name)).add(change)
+        return names
+
+    async def await_changes(self, request: CoordinationRequest) -> None:
+        """Keep the transaction from overtaking the changes that have used the locks of its keys."""
+        if not self._changes or is_change(request):
+            return
+        for name in sorted(needed_by(request)[0] & self._changes.keys()):
+            if blocker := await blocker_of(self._service, request, name, self._changes[name]):
+                raise LockTimeout(
+                    f"the transaction {self._requester_id} has made no changes, because the key "
+                    f"'{name}' is blocked by {blocker}",
+                    coordination_id=self._requester_id,
+                )
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""

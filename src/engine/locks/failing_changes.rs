@@ -1,7 +1,8 @@
 //! Ends the waits for locks that a failing change holds.
 //!
 //! Locks are granted in arrival order. A transaction that waited for such a change would therefore
-//! keep all later changes on its key from being accepted, for as long as the store is down.
+//! keep all later changes on its key from being accepted, for as long as the store is down. A store
+//! that hangs returns no error, so a change also counts as failing once a later one is held up.
 //!
 //! Invariant: what is known about another process's change is used only while it is recent.
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 use crate::locks::{LockError, ResourceId};
 use crate::model::time::Timestamp;
 use crate::protocol::key_order::{OrderingKey, Trouble, troubles};
-use crate::protocol::lock_plan::changes_of;
+use crate::protocol::lock_plan::{changes_of, is_change};
 
 use super::step_locks::Lock;
 use crate::engine::Coordinator;
@@ -23,6 +24,8 @@ use crate::engine::table::{Entry, SlotKey};
 
 /// Shorter waits are ordinary contention, and cause no read of the journal.
 const WAIT_MIN: Duration = Duration::from_millis(20);
+/// How long a change may wait for a lock that only earlier changes hold.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long the result of a poll is used. Polls are at most half as far apart.
 const RECENT: Duration = Duration::from_secs(1);
 /// How many keys are examined for a lock on an entire store.
@@ -113,10 +116,11 @@ impl EngineState {
 
     /// Describes the failing change for which a lock would wait. The changes of other processes are
     /// looked up for the next call. `own` caches the troubles of this process's changes.
+    /// `holds_up_change` says whether a later change has waited too long behind that lock.
     fn failing_change(
         &mut self,
         core: &Core,
-        resource: &ResourceId,
+        (resource, holds_up_change): (&ResourceId, bool),
         own: &mut HashMap<SlotKey, Troubles>,
     ) -> Option<String> {
         self.queues_under(core, resource).into_iter().find_map(|key| {
@@ -132,7 +136,12 @@ impl EngineState {
                 }
                 None => places.trouble(&key, core.clock.now()),
             };
-            let described = if let Some(Trouble::Failing(error)) = trouble {
+            let error = match trouble {
+                Some(Trouble::Failing(error)) => Some(error.as_str()),
+                None if holds_up_change => Some("it is slow, and later changes are waiting"),
+                _ => None,
+            };
+            let described = error.map(|error| {
                 let behind = if holder == first {
                     String::new()
                 } else {
@@ -140,14 +149,12 @@ impl EngineState {
                 };
                 // Only the ids of blockers are in single quotes.
                 let error = error.replace('\'', "\"");
-                Some(format!(
+                format!(
                     "the eventual change '{}'{behind}, whose delivery is failing ({error}); try \
                      again once it is delivered or parked",
                     holder.1
-                ))
-            } else {
-                None
-            };
+                )
+            });
             if places.slot.is_none() {
                 self.key_order.await_journal(core, &key);
             }
@@ -159,6 +166,25 @@ impl EngineState {
         if !core.ports.journal.is_alone() {
             self.key_order.reads.read_soon(core);
         }
+    }
+
+    /// The locks for which changes have waited too long, and when the last of those began to wait.
+    fn held_up_changes(
+        &self,
+        waits: &[SlotKey],
+        now: Timestamp,
+    ) -> BTreeMap<ResourceId, Timestamp> {
+        let mut found = BTreeMap::new();
+        for entry in waits.iter().filter_map(|key| self.table.get(*key)) {
+            if is_change(entry.machine.request()) && now.since(entry.stepped_at) >= CHANGE_WAIT_MAX
+            {
+                for (resource, _) in entry.awaited_locks() {
+                    let last = found.entry(resource).or_insert(entry.stepped_at);
+                    *last = entry.stepped_at.max(*last);
+                }
+            }
+        }
+        found
     }
 
     /// Cancels the lock requests of coordinations that wait for a failing change.
@@ -187,13 +213,17 @@ impl EngineState {
         if self.key_order.queues.is_empty() {
             return;
         }
+        let held_up = self.held_up_changes(&long, now);
         let (mut own, mut known) = (HashMap::new(), BTreeMap::new());
         for key in long {
-            let mut locks = self.table.get(key).map_or_default(Entry::awaited_locks);
+            let Some(entry) = self.table.get(key) else { continue };
+            let (mut locks, since) = (entry.awaited_locks(), entry.stepped_at);
             locks.retain(|(_, mode)| !mode.is_intent());
             let found = locks.into_iter().find_map(|(resource, mode)| {
-                let look = || self.failing_change(core, &resource, &mut own);
-                let blockers = known.entry(resource.clone()).or_insert_with(look).clone()?;
+                let is_ahead = held_up.get(&resource).is_some_and(|later| since <= *later);
+                let look = || self.failing_change(core, (&resource, is_ahead), &mut own);
+                let blockers = known.entry((resource.clone(), is_ahead)).or_insert_with(look);
+                let blockers = blockers.clone()?;
                 Some((resource, mode, blockers))
             });
             if let (Some((resource, mode, blockers)), Some(entry)) =
@@ -220,7 +250,7 @@ impl Coordinator {
             let describe = |name: &String| {
                 let resource = ResourceId::new(name).ok();
                 resource
-                    .and_then(|it| state.failing_change(core, &it, &mut own))
+                    .and_then(|it| state.failing_change(core, (&it, false), &mut own))
                     .unwrap_or_default()
             };
             reply.send(Ok(names.iter().map(describe).collect()));

@@ -5,7 +5,7 @@ import os
 import signal
 import sqlite3
 import sys
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -171,6 +171,14 @@ WRITERS = {
         [{**FIND, "compensation": {"type": "undo", "key": LATE}}, step("reject")],
         "undo find",
     ),
+    "saga, compensation of a read": (
+        SAGA,
+        [
+            step("read", "j", access="read", compensation={"type": "put", "key": "k"}),
+            step("reject"),
+        ],
+        "undo read",
+    ),
     "route, resource": (ROUTE, [step("write", "k", resource="r")], "write"),
     "route, late key": (ROUTE, [FIND, step("write", LATE)], "write"),
     "route, compensation": (ROUTE, [step("write", "k", **UNDONE), step("reject")], "undo write"),
@@ -326,6 +334,27 @@ async def test_whatever_would_wait_for_a_failing_change_fails_and_names_it(
         assert store.done == ["find", "first", "second", "third"]
 
 
+@pytest.mark.parametrize("cause", ["hangs", "behind another key"])
+async def test_a_change_is_accepted_behind_a_transaction_that_waits_for_a_stalled_one(
+    cause, opened, store
+):
+    async with opened(store) as service:
+        gate = store.hold("first")
+        key = "k" if cause == "hangs" else "other"
+        tasks = [submit(service, CHANGE, op("first", key, resource="r"))]
+        await until(lambda: store.called)
+        tasks.append(submit(service, CHANGE, op("second", "k", resource="r"), id="second"))
+        await until(lambda: is_accepted(service, "second"))
+        transaction = submit(service, TWO_PHASE, op("write", "k"))
+        await until(lambda: has_waiter(service))
+        tasks.append(submit(service, CHANGE, op("third", "k"), id="third"))
+        assert "later changes are waiting" in (await transaction).error_message
+        await until(lambda: is_accepted(service, "third"))
+        gate.set()
+        assert all(await asyncio.gather(*tasks))
+    assert store.done == ["first", "second", "third"]
+
+
 async def test_a_change_is_accepted_behind_a_transaction_that_waits_for_a_failing_one(
     opened, store
 ):
@@ -455,6 +484,21 @@ async def test_a_transaction_does_not_overtake_the_failing_change_of_its_block(o
         await service.wait_for("failing")
         assert await submit(service, TWO_PHASE, op("second", "k"))
     assert store.done == ["first", "second"]
+
+
+@pytest.mark.parametrize("key", ["k", "other"])
+async def test_a_transaction_does_not_overtake_a_change_that_has_used_its_lock(key, opened, store):
+    async with opened(store) as service:
+        store.down = {"first"}
+        with pytest.raises(LockTimeout, match="'failing'") if key == "k" else nullcontext():
+            async with service.transaction() as tx:
+                await tx.lock("s", "k")
+                change = submit(service, CHANGE, op("first", "k"), id="failing")
+                await until(lambda: store.called)
+                tx.add("s", "do", name="second", key=key)
+        store.down.clear()
+        assert await change
+    assert store.done == (["first"] if key == "k" else ["second", "first"])
 
 
 # ---- the death of a process ----------------------------------------------------------------------

@@ -297,6 +297,7 @@ class Transaction:
                 raise self._start_error
         if self._locks is not None:
             try:
+                await self._locks.await_changes(self._request)
                 await self._locks.check()
             except LockError:
                 await self._check_enlisted()
