@@ -67,6 +67,7 @@ from .._types import (
     CoordinationRequest,
     CoordinationResult,
     CoordinationType,
+    Failure,
     LockType,
     TransactionState,
 )
@@ -656,6 +657,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 result = await origin.result(future)
             finally:
                 self._forget(active_id)
+            if result.results:
+                convert_rows(request, result)
             if not result.success:
                 await self._note_failure(result)
             elif result.final_state is TransactionState.COMMITTING:
@@ -664,8 +667,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
                 refusal = await check_repeat(self, result.coordination_id, result.success)
                 if refusal is not None:
                     return refusal
-            if result.results:
-                convert_rows(request, result)
             return result
 
     def _refusal_of_statement(
@@ -673,7 +674,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
     ) -> CoordinationResult:
         id, stores = request.coordination_id, list(request.participating_stores)
         refusal = CoordinationResult(
-            id, False, TransactionState.FAILED, str(error), 0, stores, 0, 0, "request.invalid"
+            *(id, False, TransactionState.FAILED, str(error), 0, stores, 0, 0, "request.invalid"),
+            failure=Failure("invalid", is_temporary=False),
         )
         return self._note_refusal(request, refusal)
 

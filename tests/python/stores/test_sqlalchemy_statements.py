@@ -18,6 +18,7 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
+    Failure,
     InvalidRequest,
     Saga,
     durable,
@@ -69,6 +70,7 @@ class Note(Base):
     is_open = sa.Column(sa.Boolean, server_default=sa.true())
     twice = sa.Column(sa.Integer, default=lambda it: 2 * it.get_current_parameters()["id"])
     edits = sa.Column(sa.String(9), onupdate=lambda: "edited")
+    shelf = sa.Column(sa.Integer)
 
 
 notes = Note.__table__
@@ -121,6 +123,10 @@ def script(kind, rng):
     yield sa.insert(notes), [generated(rng, 7), generated(rng, 8)]
     yield sa.insert(notes), generated(rng, 9)
     yield sa.insert(Note), [{"id": it, "words": "bulk", "mood": None} for it in (10, 11)]
+    yield sa.insert(Note), [{"id": it, "shelf": None} for it in (12, 13)]
+    yield sa.insert(Note), [{"id": 14, "words": None}, {"id": 15, "words": "some"}]
+    yield sa.insert(Note).execution_options(render_nulls=True), [{"id": 16, "mood": None}]
+    yield sa.update(Note).where(Note.id == 16).values(share=sa.cast(Note.id, sa.Double) / 3), None
     yield sa.update(Note).where(Note.id.in_([1, 3, 99])).values(words="in"), None
     yield sa.update(Note).where(Note.id.in_([])).values(words="never"), None
     yield sa.update(Note).where(Note.mood.in_([Mood.GLAD])).values(secret="abc"), None
@@ -173,6 +179,9 @@ def engine_of(request):
         engine = sa.create_engine(url, connect_args=more)
         request.addfinalizer(engine.dispose)
         Base.metadata.create_all(engine)
+        # A migration has added a default that the model lacks.
+        database.sql("ALTER TABLE notes DROP COLUMN shelf")
+        database.sql("ALTER TABLE notes ADD COLUMN shelf integer DEFAULT 42")
         if database.kind == "postgres":
             lists.metadata.create_all(engine)
         return engine
@@ -277,6 +286,12 @@ async def test_the_rows_of_a_query_are_converted(served):
     assert rows == [{"mood": Mood.SAD, "doc": {"a": 1}}]
 
 
+async def test_rows_are_converted_before_the_stores_have_committed(served):
+    async with served.service.transaction(consistency_level="eventual") as tx:
+        id = tx.on(served.store).execute(sa.insert(Note).values(id=1).returning(Note.mood))
+    assert tx.result.results[id]["rows"] == [{"mood": Mood.SAD}]
+
+
 async def test_only_a_sql_store_takes_a_statement(served):
     with pytest.raises(InvalidRequest, match="only for a SQL store"):
         served.service.transaction().add("other", "execute", statement=sa.delete(notes))
@@ -338,6 +353,7 @@ asking = sa.Table(
 async def test_what_cannot_give_the_same_result_is_rejected(
     served, route, statement, parameters, message
 ):
-    with pytest.raises(InvalidRequest, match=message):
+    with pytest.raises(InvalidRequest, match=message) as raised:
         await run(served, route, statement, parameters)
+    assert route == "block" or raised.value.failure == Failure("invalid", False)
     assert await served.store.fetch("SELECT id FROM notes") == []

@@ -91,6 +91,8 @@ def _dialect(name: str) -> Any:
 
         dialect = pymysql.dialect(paramstyle="qmark")
         dialect.server_version_info, dialect._backslash_escapes = (8, 0, 29), True
+        # SQLAlchemy 2.0 derives these from the version, in read-only properties.
+        vars(dialect).update(_support_float_cast=True, _support_default_function=True)
     else:
         from sqlalchemy.dialects.sqlite import pysqlite
 
@@ -171,7 +173,8 @@ def _rows(statement: Any, parameters: object) -> list[_Row]:
                 "has parameters for a class with inheritance or a version; pass them to values(), "
                 "together with the discriminator and the version, or enlist the session"
             )
-        rows = [_columns_of_attributes(mapper, row) for row in rows]
+        keeps_none = bool(statement.get_execution_options().get("render_nulls"))
+        rows = _columns_of_attributes(mapper, rows, keeps_none)
     elif entity is not None and rows is parameters:
         _reject("would change objects by their primary keys; use the table, with bindparam()")
     if any(row.keys() != rows[0].keys() for row in rows):
@@ -179,17 +182,26 @@ def _rows(statement: Any, parameters: object) -> list[_Row]:
     return [*map(dict, rows)]
 
 
-def _columns_of_attributes(mapper: Any, row: Mapping[str, Any]) -> _Row:
-    """Convert a row as a session does, for which None stands for the column's default."""
-    found = {}
-    for name, value in row.items():
+def _columns_of_attributes(
+    mapper: Any, rows: Sequence[Mapping[str, Any]], keeps_none: bool
+) -> list[_Row]:
+    """Convert rows as a session does, for which None stands for the column's default."""
+    with_values = {name for row in rows for name, it in row.items() if it is not None}
+
+    def is_set(name: str, value: object) -> bool:
         if name not in mapper.columns:
             _reject(f"has the parameter '{name}', which is no column of {mapper.class_.__name__}")
         column = mapper.columns[name]
+        if value is not None or keeps_none or column.type.should_evaluate_none:
+            return True
+        # All rows need the same columns, and NULL is the default of a column that declares none.
         has_default = column.primary_key or column.default or column.server_default
-        if value is not None or column.type.should_evaluate_none or not has_default:
-            found[column.key] = value
-    return found
+        return name in with_values and not has_default
+
+    return [
+        {mapper.columns[name].key: it for name, it in row.items() if is_set(name, it)}
+        for row in rows
+    ]
 
 
 class _DefaultsContext(DefaultExecutionContext):
