@@ -89,7 +89,7 @@ class UnanimityError(Exception):
     default_code: ClassVar[str] = "error"
     default_retryable: ClassVar[bool] = False
     failure: Failure | None = None
-    """The cause of the failure, if the error was raised for the result of a coordination."""
+    """The cause of the failure, if the error was raised for a result or by a transaction's lock."""
 
     def __init__(
         self,

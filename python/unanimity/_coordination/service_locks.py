@@ -39,7 +39,7 @@ from .._exceptions import (
 )
 from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
-from .._types import CoordinationRequest, LockType
+from .._types import CoordinationRequest, Failure, LockType
 from .block_requests import Deliveries, Guard, KeyGuard, blocker_of, wanting
 from .lock_holders import (
     Hold,
@@ -356,11 +356,13 @@ class KeyLocks:
             return
         for name in sorted(needed_by(request)[0] & self._changes.keys()):
             if blocker := await blocker_of(self._service, request, name, self._changes[name]):
-                raise LockTimeout(
+                error = LockTimeout(
                     f"the transaction {self._requester_id} has made no changes, because the key "
                     f"'{name}' is blocked by {blocker}",
                     coordination_id=self._requester_id,
                 )
+                error.failure = Failure("lock_timeout", is_temporary=True)
+                raise error
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""
@@ -374,7 +376,7 @@ class KeyLocks:
                 coordination_id=self._requester_id,
                 retryable=True,
             )
-            error.lock_id = held.lock_id
+            error.lock_id, error.failure = held.lock_id, Failure("interrupted", is_temporary=True)
             raise error
 
     def named_in(self, request: CoordinationRequest) -> CoordinationRequest:

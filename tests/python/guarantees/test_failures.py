@@ -17,6 +17,8 @@ from unanimity import (
     CoordinationService,
     Failure,
     FileStore,
+    LockError,
+    LockLost,
     MemoryStore,
     MySqlStore,
     OperationResult,
@@ -275,6 +277,39 @@ async def test_the_engine_names_its_own_failures():
                 request_of("2pc", {"store": "x"}, id="u")
             )
             assert raised_by(unknown).failure == Failure("invalid", False)
+
+
+async def test_a_block_that_gets_no_lock_says_why():
+    async with CoordinationService({"s": MemoryStore("s")}, journal="memory:") as service:
+        both_hold = asyncio.Barrier(2)
+
+        async def block(id, *keys, **options):
+            try:
+                async with service.transaction(id) as tx:
+                    await tx.lock("s", keys[0], **options)
+                    for key in keys[1:]:
+                        await both_hold.wait()
+                        await tx.lock("s", key)
+            except LockError as error:
+                return error.failure, (await service.describe(id)).failure
+
+        async with service.transaction() as tx:
+            await tx.lock("s", "k")
+            late = await asyncio.create_task(block("late", "k", timeout_seconds=0.05))
+        assert late == (Failure("lock_timeout", True),) * 2
+        ended = await asyncio.gather(block("one", "a", "b"), block("two", "b", "a"))
+        assert [*filter(None, ended)] == [(Failure("deadlock", True),) * 2]
+
+
+async def test_a_block_that_loses_its_lock_says_why():
+    async with CoordinationService({"s": MemoryStore("s")}, journal="memory:") as service:
+        with pytest.raises(LockLost) as raised:
+            async with service.transaction() as tx:
+                await tx.lock("s", "k")
+                held = tx._locks._held[-1]
+                await tx._locks._manager.release_lock(held.lock_id, held.requester_id)
+                tx.on("s").put("k", 1)
+        assert raised.value.failure == Failure("interrupted", True)
 
 
 async def test_erase_removes_the_reason_of_a_veto(start):

@@ -39,6 +39,7 @@ from ..._types import (
     CoordinationRequest,
     CoordinationResult,
     CoordinationType,
+    Failure,
     LockType,
     TransactionState,
 )
@@ -52,6 +53,13 @@ if TYPE_CHECKING:
     from .enlist import EnlistedTransaction
     from .repairs import UnseenRepairs
 
+# For the code of a lock's error: the end of the abort's code, and the kind of failure.
+_LOCK_FAILURES = {
+    "lock.timeout": ("lock_timeout", "lock_timeout"),
+    "lock.deadlock": ("deadlock", "deadlock"),
+    "lock.lost": ("lock_lost", "interrupted"),
+    "lock.closed": ("closed", "interrupted"),
+}
 _LOG = logger("unanimity")
 _Offered = TypeVar("_Offered")
 # How long a cancelled caller waits for the outcome.
@@ -226,10 +234,11 @@ class Transaction:
                     self.coordination_id, error, timeout_seconds, is_request=True
                 )
                 await name_blockers(self._service, error)
-            is_timeout = isinstance(error, LockTimeout)
-            if not (is_timeout and timeout_seconds == 0):
-                code = "transaction.aborted.lock_timeout" if is_timeout else str(error.code)
-                result = True, code, str(error), int((monotonic() - began) * 1000)
+            reason, kind = _LOCK_FAILURES.get(error.code, ("locks_unavailable", "outage"))
+            error.failure = Failure(kind, is_temporary=True)
+            if not (isinstance(error, LockTimeout) and timeout_seconds == 0):
+                waited_ms = int((monotonic() - began) * 1000)
+                result = True, f"transaction.aborted.{reason}", str(error), waited_ms
                 request = replace(self._request, participating_stores=[name])
                 self._service._note_unsubmitted(request, result)
             await self._check_enlisted()
