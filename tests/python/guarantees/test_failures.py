@@ -230,6 +230,17 @@ async def test_sql_stores_report_their_codes(server, role, request, tmp_path):
             assert (await service.coordinate_transaction(sent)).failure == expected, statement
 
 
+async def test_a_last_resource_that_loses_its_connection_is_named(postgres, tmp_path):
+    store = PostgresStore(postgres.database_with(TABLE), last_resource=True)
+    statement = "SELECT pg_terminate_backend(pg_backend_pid())"
+    request = request_of("2pc", {"store": "t", "type": "execute", "statement": statement})
+    async with CoordinationService({"t": store}, journal=tmp_path / "j.db") as service:
+        await service.coordinate_transaction(request)
+        failure = (await service.wait_for("r", 60)).failure
+        assert (failure.store, failure.is_temporary) == ("t", True)
+        assert (await service.describe("r")).failure == failure
+
+
 class Shelf(StagedStore):
     def read(self, key):
         return None

@@ -50,6 +50,11 @@ pub(super) fn recovery_reason() -> Reason {
     Reason::new("transaction.aborted.recovery", message)
 }
 
+fn last_resource_reason(store: &StoreName, message: String) -> Reason {
+    let failure = Failure::from(FailureKind::Interrupted).in_store(store);
+    Reason::new("transaction.aborted.last_resource", message).with(Some(failure))
+}
+
 fn margin_of(timeout: Duration) -> Duration {
     (timeout / 20).min(Duration::from_millis(250))
 }
@@ -64,12 +69,12 @@ impl TwoPhase {
         let Some(last) = self.last else {
             return lifecycle::proposal_not_accepted();
         };
+        let store = &self.participants[last].store;
         let message = format!(
-            "the coordination was interrupted before the last resource '{}' committed; nothing \
-             was stored, and a retry needs a new coordination_id",
-            self.participants[last].store
+            "the coordination was interrupted before the last resource '{store}' committed; \
+             nothing was stored, and a retry needs a new coordination_id"
         );
-        Reason::new("transaction.aborted.last_resource", message)
+        last_resource_reason(store, message)
     }
 
     /// The abort reason for when the last resource or the consensus service decided to abort.
@@ -79,7 +84,7 @@ impl TwoPhase {
         };
         let store = &self.participants[last].store;
         let message = format!("the last resource '{store}' has recorded a decision to abort");
-        Reason::new("transaction.aborted.last_resource", message)
+        last_resource_reason(store, message)
     }
 
     pub(super) fn vote_reason(&self, participant: usize, vote_kind: VoteKind) -> Reason {
