@@ -1005,6 +1005,11 @@ WORKLOADS = (
             (
                 Subject("after_commit", "cases.after_commit", "the event is an operation"),
                 Subject("outbox", "cases.after_commit", "a second statement writes the event"),
+                Subject("retry", "cases.after_commit", "`after_commit` through `retry`"),
+                Subject("sqlalchemy", "cases.after_commit", "`after_commit` with `insert()`"),
+                Subject("row", "cases.after_commit", "no event"),
+                Subject("failure", "cases.after_commit", "no event, and a failed condition"),
+                Subject("saga_results", "cases.after_commit", "no event; the row is a step"),
             ),
             callers=(1, 64),
             server="database",
