@@ -71,6 +71,8 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 @pytest.mark.parametrize("case", AFTER_COMMIT, ids=lambda it: it.name)
 def test_killed_at(case: Case, mode: str, tmp_path: Path) -> None:
     world, armed = World(tmp_path, str(tmp_path / "j.db"), mode), f"{case.point}#{case.count}"
+    if mode == "last":
+        armed = armed.replace(":commit:", ":decide:")
     world.run("work", case.first or armed)
     if case.first:
         world.run("heir", armed)

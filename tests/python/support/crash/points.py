@@ -211,6 +211,12 @@ AFTER_COMMIT = [
         for kind, count in (("begin", 4), ("begin", 5), ("decision", 2), ("end", 2), ("end", 4))
     ),
     *(
+        Case(f"{when}:{call}", "after_commit", count=count)
+        for when in ("before_ask", "after_ask")
+        # "c1:2" is the change that follows the second transaction.
+        for call, count in (("commit:rows", 2), ("execute:c1:2", 1))
+    ),
+    *(
         # A last resource's decision record may share a write with the follow-ups.
         Case(point, "after_commit, again in recovery", count=1, first="before_record:begin#4")
         for point in ("before_record:begin", "after_record:begin", "before_record:end")
