@@ -46,6 +46,7 @@ from ._memory.storage.arguments import (
     checked_links,
     checked_name,
     embedded,
+    plain_filter,
     plain_metadata,
     require_result,
     revised,
@@ -552,7 +553,7 @@ class Memory(AsyncResource):
         check_subject(subject)
         skipped = 0 if offset == 0 else checked_limit(offset, "offset")
         hops = 0 if hops == 0 else checked_limit(hops, "hops")
-        check_filters(filters := plain_metadata(where, "where"))
+        check_filters(filters := plain_filter(where, "where"))
         query = Query(embedding, limit, filters, subject, words, skipped, hops)
         return _facts(await self._search.find(query))
 
@@ -571,7 +572,7 @@ class Memory(AsyncResource):
         """
         entity, limit = checked_name("the entity", entity), checked_limit(limit)
         check_subject(subject)
-        check_filters(filters := plain_metadata(where, "where"))
+        check_filters(filters := plain_filter(where, "where"))
         await self.start()
         return _facts(await self._search.related(entity, Query(None, limit, filters, subject)))
 

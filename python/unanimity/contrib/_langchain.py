@@ -29,7 +29,7 @@ from .._memory.storage.arguments import (
     captured_embedding,
     check_subject,
     checked_limit,
-    plain_metadata,
+    plain_filter,
 )
 from .._memory.storage.metadata_filter import ORDERS, check_filters, comparisons_in, has_values
 from ._either_memory import EitherMemory
@@ -222,7 +222,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
             check_synchronous(filter, "filter")
             is_match = filter
         else:
-            wanted = plain_metadata(filter, "filter")
+            wanted = plain_filter(filter, "filter")
             has_metadata, where = compile_filter(wanted), plain_part(wanted)
             if len(where) < len(wanted):
                 is_match = lambda document: has_metadata(document.metadata)  # noqa: E731

@@ -7,6 +7,7 @@ import random
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -177,3 +178,10 @@ def test_llama_index_filters(memory: sync.Memory) -> None:
         ours.query(VectorStoreQuery([1, 0]), where={"year": 1})
     ours.delete_nodes(filters=filters)
     assert {node.node_id for node in ours.get_nodes()} == everything - set(expected)
+
+
+def test_a_decimal_is_not_ordered_as_text(memory: sync.Memory) -> None:
+    store = LangChainStore(memory)
+    for wanted in ({"$lt": Decimal(10)}, {"$between": [Decimal(9), Decimal(10)]}):
+        with pytest.raises(InvalidRequest, match="Decimal is stored as text"):
+            store.similarity_search("tea", filter={"$or": [{"price": wanted}]})

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -495,6 +496,11 @@ def test_an_invalid_fact_is_rejected_and_changes_nothing(tmp_path: Path) -> None
                     r"unknown operator '\$gtt'; did you mean '\$gt'",
                 ),
                 ({"where": {"$or": [{"cups": 1}]}}, r"cannot have the operator '\$or'"),
+                ({"where": {"$contains": "tea"}}, r"cannot have the operator '\$contains'"),
+                ({"where": {"$OR": [{"cups": 1}]}}, r"cannot have the operator '\$OR'"),
+                ({"where": {"order": {"cups": {"$gte": 1}}}}, "cannot compare a part of"),
+                ({"where": {"cups": [{"$gte": 1}]}}, "cannot compare a part of"),
+                ({"where": {"cups": {"$lt": Decimal(10)}}}, "Decimal is stored as text"),
                 ({"where": {"cups": {"gte": 1}}}, r"'gte'; did you mean '\$gte'"),
                 ({"where": {"cups": {"$gte": 1, "lt": 3}}}, r"'lt'; did you mean '\$lt'"),
                 ({"where": {"cups": {"$size": 1}}}, r"unknown operator '\$size'"),

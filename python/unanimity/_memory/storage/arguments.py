@@ -22,6 +22,7 @@ from ..._runtime.bridge import in_thread
 from ..._stores import is_async
 from ..._views.data import as_plain
 from .edits import LinkArguments
+from .metadata_filter import check_bounds
 
 # PostgreSQL cannot index much longer values.
 _NAME_BYTES_MAX = 1000
@@ -202,6 +203,13 @@ def _describe(embedding: Any) -> str:
             shown = repr(number) if isinstance(number, str) else float(number)
             return f"invalid: element {position} is {shown}"
     return "not a list of numbers"
+
+
+def plain_filter(where: Any, what: str) -> dict[str, Any]:
+    """Convert a filter like metadata."""
+    plain = plain_metadata(where, what)
+    check_bounds(where)
+    return plain
 
 
 def plain_metadata(metadata: Any, what: str = "metadata") -> dict[str, Any]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from difflib import get_close_matches
 from typing import Any
@@ -23,20 +23,47 @@ ORDERS: dict[str, Callable[[Any, Any], bool]] = {
 }
 """The ordering operators, which compare two numbers or two strings."""
 _COMPARISONS = (*ORDERS, "$eq", "$ne", "$in", "$nin")
+# The operators of other databases. Any other name, such as "$schema", is a key of the metadata.
 _LOGICAL = ("$and", "$or", "$not", "$nor")
+_FOREIGN = (*_LOGICAL, "$between", "$exists", "$like", "$ilike", "$regex", "$contains")
+
+
+def check_bounds(where: Any) -> None:
+    """Reject a numeric bound that the conversion of a filter to plain data turns into text."""
+    for key, value in _entries_in(where):
+        bounds = value if isinstance(value, (list, tuple)) else [value]
+        if key in (*ORDERS, "$between") and any(isinstance(it, Decimal) for it in bounds):
+            raise InvalidRequest(
+                f"{key!r} cannot order a Decimal, because a Decimal is stored as text; use an int "
+                "or a float, in the metadata too"
+            )
+
+
+def _entries_in(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the entries of all dicts in a value, at any depth."""
+    if isinstance(value, Mapping):
+        yield from value.items()
+        value = list(value.values())
+    for inner in value if isinstance(value, (list, tuple)) else ():
+        yield from _entries_in(inner)
 
 
 def check_filters(where: Mapping[str, Any]) -> None:
     """Reject a filter that cannot be evaluated, and would otherwise find nothing."""
     for name, wanted in where.items():
         comparisons = comparisons_in(wanted)
-        if name in _LOGICAL and isinstance(wanted, (list, dict)) and not comparisons:
+        if name.lower() in _FOREIGN and not comparisons:
             raise InvalidRequest(
                 f"where cannot have the operator {name!r}; all of its entries must match, and "
                 "'$in' lists the alternatives for one key"
             )
         if isinstance(wanted, dict) and not comparisons:
             _check_literal(name, wanted)
+        if not comparisons and any(key in _COMPARISONS for key, _ in _entries_in(wanted)):
+            raise InvalidRequest(
+                f"where cannot compare a part of {name!r}; store that part under a key of its own. "
+                "To compare with the value itself, write {'$eq': ...}"
+            )
         for key, value in comparisons.items():
             is_list = key in ("$in", "$nin")
             if (is_list and not isinstance(value, list)) or (key in ORDERS and not _kind(value)):
