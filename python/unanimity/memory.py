@@ -26,8 +26,7 @@ from ._base.batches import batches
 from ._base.times import sortable_time
 from ._coordination.internals import Internals, TransactionInternals
 from ._coordination.transactions.block import Transaction
-from ._exceptions import InvalidRequest, InvalidUse
-from ._governance.drafts.recording import is_recording
+from ._exceptions import InvalidRequest
 from ._governance.facts.change_log import missing_owners
 from ._governance.facts.links import NO_LINKS, Relation
 from ._governance.facts.marks import commit_private
@@ -243,13 +242,10 @@ class Memory(AsyncResource):
 
     def _note_call(self, call: Any, *_: object, tx: object = None, **__: object) -> None:
         """Register the call, so that the transaction can detect a missing `await`."""
+        if tx is None or isinstance(tx, Transaction):
+            self._editor.check_reviewed(call.__name__, tx)
         if isinstance(tx, Transaction):
             TransactionInternals(tx).expect_await(call)
-        elif tx is None and is_recording(self.service):
-            raise InvalidUse(
-                f"{call.__name__}() was called without tx= in a draft's function, so it would take "
-                "effect without a review; pass tx=tx, or call it outside that function"
-            )
 
     @noted_by(_note_call)
     async def remember(

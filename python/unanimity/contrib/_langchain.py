@@ -131,6 +131,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
             return names
 
         async def add() -> list[str]:
+            editor.check_reviewed("add_documents")
             with Turn(self._core.stores, facts, [subject]) as turn:
                 return await editor.atomically(put, turn)
 

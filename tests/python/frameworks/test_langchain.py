@@ -16,8 +16,9 @@ from langchain_core.indexing import InMemoryRecordManager, index
 from langchain_core.vectorstores import VectorStore
 from langchain_tests.integration_tests.vectorstores import VectorStoreIntegrationTests
 
-from unanimity import InvalidRequest, sync
+from unanimity import InvalidRequest, InvalidUse, sync
 from unanimity.contrib.langchain import LangChainStore
+from unanimity.contrib.langgraph import LangGraphStore
 from unanimity.memory import Memory
 from unanimity.stores import SqliteStore
 
@@ -105,3 +106,19 @@ def test_an_async_program_stores_documents_as_one(tmp_path: Path) -> None:
             assert (await memory.erase("ann")).left == [] and await memory.recall() == []
 
     asyncio.run(main())
+
+
+def test_a_store_does_not_skip_the_review_of_a_draft(tmp_path: Path) -> None:
+    with memory_in(tmp_path, Model()) as memory:
+        documents, items = LangChainStore(memory), LangGraphStore(memory)
+        documents.add_texts(["tea"], ids=["1"])
+        draft = memory.service.draft("A draft")
+        for function in (
+            lambda _: documents.add_texts(["sea"]),
+            lambda _: documents.delete(["1"]),
+            lambda _: items.put(("notes",), "2", {"text": "sea"}),
+        ):
+            with pytest.raises(InvalidUse, match="without a review"):
+                draft.add(function)
+        draft.add(lambda _: (documents.get_by_ids(["1"]), items.get(("notes",), "2")))
+        assert [it.id for it in memory.recall()] == ["1"]

@@ -408,6 +408,16 @@ async def test_erase_does_not_confuse_ids_with_subjects(memory):
     assert [it.id for it in await memory.service.drafts()] == [kept.id]
 
 
+async def test_a_drafts_function_cannot_change_a_fact_in_another_transaction(memory):
+    async def forget(_):
+        async with memory.service.transaction() as own:
+            await memory.forget("1", tx=own)
+
+    with pytest.raises(InvalidUse, match="without a review"):
+        await memory.service.draft("A draft").add(forget)
+    assert await memory.get("1") is not None
+
+
 async def test_mistakes_in_a_drafts_function_are_reported_as_such(memory):
     draft = memory.service.draft("A draft")
     with pytest.raises(InvalidUse, match="is being added to it"):

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..._coordination.internals import TransactionInternals
 from ..._coordination.transactions.retry_loop import Conflicts, retry
-from ..._exceptions import InvalidRequest, TransactionAborted
+from ..._exceptions import InvalidRequest, InvalidUse, TransactionAborted
+from ..._governance.drafts.recording import DraftTransaction, is_recording
 from ..._governance.facts.links import FACT
 from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS
 from ..._governance.facts.owners import recorded
@@ -103,6 +104,15 @@ class Editor:
         return plain
 
     # ---- transactions ---------------------------------------------------------------------------
+
+    def check_reviewed(self, method: str, tx: Transaction | None = None) -> None:
+        """Reject a change that a draft's function makes outside the draft."""
+        if not isinstance(tx, DraftTransaction) and is_recording(self._stores.service):
+            raise InvalidUse(
+                f"{method}() was called without tx= in a draft's function, or with another "
+                "transaction, so it would take effect without a review; pass the draft's tx to a "
+                "method of the Memory, or make the change outside that function"
+            )
 
     def part_of(self, tx: Transaction) -> JoinedTransaction:
         """Return the memory's part of a transaction."""

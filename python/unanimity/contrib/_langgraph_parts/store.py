@@ -143,6 +143,8 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
                 _check_labels(op.namespace_prefix if isinstance(op, SearchOp) else op.namespace)
         # The last write to an item wins.
         puts = {_id_of(op.namespace, op.key): op for op in ops if isinstance(op, PutOp)}
+        if puts:
+            self._editor.check_reviewed("put")
         sequence = self._buffer.next_sequence()
         to_renew: _Renewals = {}
         with self._turn_for(puts) if puts and writer is None else nullcontext() as turn:
