@@ -180,6 +180,32 @@ async def test_postgres_orders_a_number_as_psycopg_does_and_never_as_text(route,
                     assert await served.fetch(query, values) == expected, (condition, value)
 
 
+@pytest.mark.parametrize("route", ROUTES)
+async def test_postgres_orders_no_number_as_text_in_a_larger_expression(route, request):
+    database = Database("postgres", request)
+    database.sql("CREATE TABLE t AS SELECT '9'::text AS label, '0'::text AS low, false AS found")
+    rejected = [
+        "label BETWEEN t.low AND ?",
+        "label BETWEEN SYMMETRIC ? AND low",
+        "? NOT BETWEEN low AND label",
+        "'\N{EURO SIGN}' > low AND (?, 0) < (label, 1)",
+        "label > ANY(ARRAY[?])",
+        "label > (SELECT ?)",
+        "label > coalesce(?, label)",
+        "coalesce(?, '0') <= label",
+    ]
+    async with database.served() as served:
+        for condition in rejected:
+            with pytest.raises(TransactionAborted, match="text"):
+                await served.execute(route, f"UPDATE t SET found = true WHERE {condition}", [30])
+            with pytest.raises(StoreError, match="text"):
+                await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [30])
+        for condition in ("lower(label) = ?", "lower(low) NOT IN (?)", "length(?) > 0"):
+            assert await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [9]), condition
+        query = "SELECT 1 FROM t WHERE lower(low) < ? AND lower(label) = ?"
+        assert await served.fetch(query, [date(2030, 1, 2), 9])
+
+
 def test_sqlite_keeps_the_digits_of_a_decimal_in_text(request: pytest.FixtureRequest) -> None:
     database = Database("sqlite", request)
     database.sql("CREATE TABLE t (price text)")

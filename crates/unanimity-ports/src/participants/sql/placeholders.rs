@@ -95,7 +95,9 @@ pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
             }),
             _ if frame.clause == Clause::Case && token.text == "," => frame.clause = Clause::Set,
             _ if token.is(&["(", "["]) => {
-                let is_ordered = follows_ordering(&near) || near(-1).is(&["greatest", "least"]);
+                let is_ordered = follows_ordering(&near)
+                    || near(-1).is(&["greatest", "least"])
+                    || near(-1).is(&["coalesce"]) && near(-2).is(ORDERINGS);
                 let inner =
                     Frame { items: items(&near, frame.clause), is_ordered, clause: Clause::Other };
                 outer.push(std::mem::replace(&mut frame, inner));
@@ -117,6 +119,12 @@ fn clause_after(word: &Token<'_>, clause: Clause) -> Clause {
         _ if word.is(&["from", "where", "on", "returning", "union"]) => Clause::Other,
         _ => clause,
     }
+}
+
+/// Whether a part of a PostgreSQL statement begins with an operator that orders its operands.
+pub fn starts_with_ordering(part: &str) -> bool {
+    let first = tokens(part, Syntax::Postgres).find(|it| !it.is(&["not"]));
+    first.is_some_and(|it| it.is(ORDERINGS) || it.is(&["between"]))
 }
 
 fn follows_ordering<'a>(near: &impl Fn(isize) -> Token<'a>) -> bool {

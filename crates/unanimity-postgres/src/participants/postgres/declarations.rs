@@ -12,12 +12,14 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, ErrorPosition, SqlState};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
 use crate::model::value::Value;
-use crate::participants::sql::placeholders::{Placeholder, Syntax, Usage, placeholders};
+use crate::participants::sql::placeholders::{
+    Placeholder, Syntax, Usage, placeholders, starts_with_ordering,
+};
 
 use super::descriptions::Description;
 use super::values::{UNSPECIFIED, base};
@@ -185,14 +187,16 @@ async fn declare(
     let wanted: Vec<_> = (0..needs.len()).filter(|at| matches!(needs[*at], Need::Own(_))).collect();
     let has_numbers = needs.iter().any(|it| matches!(it, Need::Number(_)));
     if (wanted.len() > 1 || has_numbers)
-        && let Some(description) = attempt(client, text, inferred, needs, &wanted).await?
+        && let Some(description) = attempt(client, text, inferred, needs, &wanted, false).await?
     {
         return Ok(Some(description));
     }
     let (mut accepted, mut described) = (Vec::new(), None);
     for index in wanted {
         accepted.push(index);
-        match attempt(client, text, inferred, needs, &accepted).await? {
+        let would_be_text = matches!(&needs[index], Need::Own(own) if is_number(own))
+            && is_text(base(&inferred.parameters[index]));
+        match attempt(client, text, inferred, needs, &accepted, would_be_text).await? {
             Some(description) => described = Some(description),
             None => accepted.truncate(accepted.len() - 1),
         }
@@ -216,17 +220,20 @@ fn types_of(needs: &[Need], chosen: &[usize]) -> Vec<Type> {
 
 /// Describes the statement in a savepoint, declaring the `chosen` parameters. Returns `None` if the
 /// server rejects their types, or if they change the type of a value that needs the inferred one.
+/// If the last of them is a number that `would_be_text`, the rejection of an ordering is final.
 async fn attempt(
     client: &Client,
     text: &str,
     inferred: &Description,
     needs: &[Need],
     chosen: &[usize],
+    would_be_text: bool,
 ) -> Result<Option<Description>, Error> {
     let types = types_of(needs, chosen);
     client.batch_execute("SAVEPOINT unanimity_types").await?;
     let description = match Description::fetch_declared(client, text, types).await {
         Ok(description) => Some(Description { parsed: None, ..description }),
+        Err(error) if would_be_text && is_at_ordering(text, &error) => return Err(error),
         Err(error) if is_type_error(&error) => None,
         Err(error) => return Err(error),
     };
@@ -301,4 +308,15 @@ fn own_type(value: &Value) -> Option<Type> {
 /// Whether the server found no operator, function or conversion for the declared types.
 fn is_type_error(error: &Error) -> bool {
     error.code().is_some_and(|code| code.code().starts_with("42") || code.code().starts_with("22"))
+}
+
+/// Whether the server lacks an operator, and points at one that orders its operands.
+fn is_at_ordering(text: &str, error: &Error) -> bool {
+    let Some(&ErrorPosition::Original(position)) = error.as_db_error().and_then(DbError::position)
+    else {
+        return false;
+    };
+    // The server counts characters, beginning with 1.
+    let part: String = text.chars().skip((position as usize).saturating_sub(1)).collect();
+    error.code() == Some(&SqlState::UNDEFINED_FUNCTION) && starts_with_ordering(&part)
 }
