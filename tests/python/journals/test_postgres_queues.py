@@ -16,6 +16,7 @@ from servers.journal_databases import journal_database, journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, InvalidRequest, PostgresLockManager, durable
 from unanimity._engine import COMPACT_TOPIC
+from unanimity._workflows.worker.service_workflows import SETTINGS
 from waiting import PATIENCE, until
 
 QUEUE = "unanimity.queue/work"
@@ -255,7 +256,12 @@ async def test_a_replaced_owner_returns_the_recorded_result(postgres, database):
         assert await result == 1
 
 
-async def test_other_processes_and_backups_see_the_tail_of_a_queue(postgres, database, tmp_path):
+async def test_other_processes_and_backups_see_the_tail_of_a_queue(
+    postgres, database, tmp_path, monkeypatch
+):
+    # A suspended queue has no tail.
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
+
     @durable.workflow(queue=durable.Queue("work", max_per_key=1), key="key")
     async def held(key: str, is_first: bool):
         return await durable.receive("go") if is_first else key
