@@ -83,6 +83,20 @@ impl Pending {
         }
     }
 
+    /// Takes the next batch, and keeps it in flight.
+    fn begin_write(&mut self) -> NoteChange {
+        // Refusals must not accumulate in `changes` while writes fail.
+        self.in_flight = self.take(BATCH.saturating_sub(self.changes.len()));
+        self.in_flight.clone()
+    }
+
+    /// Takes all that may not be in the journal yet, and ends the waits.
+    fn take_last(&mut self) -> NoteChange {
+        self.requeue();
+        self.changes.extend(self.waiting.drain().map(|(_, key)| (key, None)));
+        self.take(usize::MAX)
+    }
+
     fn take(&mut self, refusals_max: usize) -> NoteChange {
         let mut change = NoteChange::default();
         for (key, value) in std::mem::take(&mut self.changes) {
@@ -109,13 +123,7 @@ impl Board {
     pub(super) async fn write(&self, journal: &dyn Journal) -> Result<(), JournalError> {
         let Some(port) = journal.notices() else { return Ok(()) };
         let _writing = self.writing.lock().await;
-        let change = {
-            let mut pending = lock(&self.pending);
-            // Refusals must not accumulate here while writes fail.
-            let room = BATCH.saturating_sub(pending.changes.len());
-            pending.in_flight = pending.take(room);
-            pending.in_flight.clone()
-        };
+        let change = lock(&self.pending).begin_write();
         if change.is_empty() {
             return Ok(());
         }
@@ -142,12 +150,7 @@ impl Board {
 
     /// Queues the last write of a journal that is about to close. This call blocks.
     pub(crate) fn close(&self, journal: &dyn Journal) {
-        let mut pending = lock(&self.pending);
-        pending.requeue();
-        let waiting = std::mem::take(&mut pending.waiting);
-        pending.changes.extend(waiting.into_values().map(|key| (key, None)));
-        let change = pending.take(usize::MAX);
-        drop(pending);
+        let change = lock(&self.pending).take_last();
         let Some(port) = journal.notices().filter(|_| !change.is_empty()) else { return };
         let (sender, screened) = mpsc::channel();
         screen(journal, change, Reply::new(move |it| drop(sender.send(it))));
@@ -400,5 +403,24 @@ impl Coordinator {
             }
             reply.send(start(Arc::clone(&core.ports.journal)).await.map_err(Into::into));
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_write_repeats_the_one_in_flight_without_undoing_later_changes() {
+        let mut pending = Pending::default();
+        for key in ["deleted", "refused", "waiting"] {
+            pending.changes.insert(key.to_owned(), Some("notice".to_owned()));
+        }
+        pending.waiting.insert(CoordinationId::new("t").unwrap(), "waiting".to_owned());
+        assert_eq!(pending.begin_write().put.len(), 3);
+        pending.changes.insert("deleted".to_owned(), None);
+        let last = pending.take_last();
+        assert_eq!(last.put, [("refused".to_owned(), "notice".to_owned())]);
+        assert_eq!(last.delete, ["deleted", "waiting"]);
     }
 }
