@@ -137,8 +137,10 @@ impl RunFilter {
     pub fn without_index(&self) -> Option<HistoryFilter> {
         use RunState::{Parked, Retrying, Waiting};
         let is_new_state = |state: &RunState| matches!(state, Waiting | Retrying | Parked);
-        if self.texts.is_some() || (!self.states.is_empty() && self.states.iter().all(is_new_state))
-        {
+        let are_states_new = !self.states.is_empty() && self.states.iter().all(is_new_state);
+        // A history omits queues and schedules, so it would be scanned in vain.
+        let is_dispatcher = dispatcher::stores().any(|it| self.workflow.as_ref() == Some(&it));
+        if self.texts.is_some() || are_states_new || is_dispatcher {
             return None;
         }
         Some(HistoryFilter {
@@ -353,5 +355,21 @@ pub fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
 pub fn number_message(stored: &StoredCoordination, record: &mut Record) {
     if let Record::Message { number, .. } = record {
         *number = stored.run.as_ref().map_or(0, |run| run.messages);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_journal_without_an_index_is_not_scanned_for_queues_and_schedules() {
+        let scans = |name: &str| {
+            let filter = RunFilter { workflow: dispatcher::store_of(name), ..RunFilter::default() };
+            filter.without_index().is_some()
+        };
+        assert!(!scans(dispatcher::QUEUE));
+        assert!(!scans(dispatcher::SCHEDULE));
+        assert!(scans("checkout"));
     }
 }
