@@ -118,7 +118,7 @@ def existing_journal(path: str) -> str:
 def status_verb(arguments: Namespace) -> int:
     """Count the coordinations by state."""
     with open_deployment(arguments) as deployment:
-        reader, status = deployment.reader, deployment.status
+        reader, status = deployment.reader, deployment.counted_status()
         census = Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED)
         waiting = list(awaiting_operator(reader))
         others = len(deployment.service_processes())

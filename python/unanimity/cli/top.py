@@ -57,7 +57,7 @@ class _Monitor:
 
     def screen(self) -> Screen:
         deployment = self.deployment.fresh()
-        status, work = deployment.status, deployment.open_work(self.after)
+        status, work = deployment.counted_status(), deployment.open_work(self.after)
         states = {name: count for name, count in status["states"].items() if count}
         return Screen(
             journal=status["location"],

@@ -76,7 +76,7 @@ def chosen_runs(
     if others["until"] is not None:
         chosen |= {"before_time": others["until"], "before_id": _LAST_ID}
     since = utc_time(others["since"] or 0)
-    runs = find_runs(reader, chosen, reader.status()["instances_alive"])
+    runs = find_runs(reader, chosen, reader.census([], 0)["status"]["instances_alive"])
     recent = takewhile(lambda run: run.started_at >= since, runs)
     is_possible = others["coordination_type"] in (None, "saga_orchestration")
     return list(islice(recent, arguments.limit if is_possible else 0))

@@ -26,6 +26,7 @@ from unanimity import (
 )
 from unanimity._observe.history.records import frame_of
 from unanimity._operate.control.client import ServiceClient
+from unanimity._operate.control.service_reader import ServiceReader
 from unanimity._runtime.blocking import Blocking
 from unanimity._views.data import as_plain
 from unanimity.cli import journal as commands
@@ -105,6 +106,19 @@ async def test_an_overview_repeats_no_listing_of_runs(journal, monkeypatch):
     async with CoordinationService({}, journal=journal):
         await Inspector(journal).overview()
     assert len(filters) == len(set(map(repr, filters))) > 0
+
+
+async def test_only_an_overview_counts_the_whole_history(journal, monkeypatch):
+    counts, count = [], ServiceReader.status
+    monkeypatch.setattr(ServiceReader, "status", lambda it: counts.append(1) or count(it))
+    async with CoordinationService({}, journal=journal, workflows=[doubled]) as service:
+        run, inspector = await service.start_workflow(doubled), Inspector(journal)
+        await run.result()
+        assert await service.stuck() == await inspector.stuck() == await inspector.locks() == []
+        assert await inspector.runs() and await inspector.describe(run.id)
+        assert counts == []
+        assert (await inspector.overview()).runs == {"completed": 1}
+        assert counts == [1]
 
 
 async def test_an_inspector_gets_every_field_of_a_lock(journal):

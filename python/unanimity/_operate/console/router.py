@@ -16,9 +16,9 @@ from urllib.parse import parse_qs, unquote
 from ..._base import erasures
 from ..._base.forks import cached_property
 from ..._base.formatting import count_of, is_blank
-from ..._exceptions import InvalidRequest, JournalError, UnanimityError
+from ..._exceptions import InvalidRequest, UnanimityError
 from ..._observe.health import Problem
-from ..._observe.history.census import COUNT_MAX, RUN_STATES, Census
+from ..._observe.history.census import RUN_STATES, Census
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import signed
 from ..._runtime.http_server import Request, Response
@@ -163,7 +163,7 @@ class Console:
         query = {name: given[-1] for name, given in parse_qs(request.query).items()}
         etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
-            census = self._census([*RUN_STATES] if request.path == "/" else [])
+            census = self._source.census([*RUN_STATES] if request.path == "/" else [])
             context = PageContext(self._source, query, census, self._jobs, etag)
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)
@@ -172,15 +172,6 @@ class Console:
         except UnanimityError as error:
             # The page refreshes itself, so that it shows when the outage is over.
             return self._message_page(503, "Data unavailable", str(error), is_live=True)
-
-    def _census(self, states: list[str]) -> Census:
-        try:
-            return Census(self._source.reader.census(states, COUNT_MAX), COUNT_MAX)
-        except JournalError:
-            # The index of runs cannot be updated on a full disk, which every page reports.
-            if full_disk((status := self._source.reader.status())["location"]) is None:
-                raise
-            return Census({"status": status, "counts": [], "queues": {}})
 
     def _count_stuck(self, context: PageContext, *, is_exact: bool) -> str:
         """Count the stuck coordinations. Unless `is_exact`, a cached count may be returned."""

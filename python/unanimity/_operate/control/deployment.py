@@ -28,6 +28,8 @@ from ..._config.node import has_cluster
 from ..._coordination.dropped_work import items_in
 from ..._engine import CANCEL_TOPIC, DISMISSED_TOPIC, DROPPED_ID, RETRY_TOPIC, JournalReader
 from ..._exceptions import ConfigError, ConsensusError, InvalidRequest, JournalError, UnanimityError
+from ..._observe.history.census import COUNT_MAX, Census
+from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import SENT_BY_OPERATOR
 from ..._observe.history.records import ALL, unstarted_among, unstarted_filter
 from ..._observe.history.steps import cause_of
@@ -200,8 +202,23 @@ class Deployment:
 
     @cached_property
     def status(self) -> dict[str, Any]:
-        """The journal's status."""
-        return self.reader.status()
+        """The journal's status, without its counts, which take a scan of the whole history."""
+        return self.census([]).status
+
+    def counted_status(self) -> dict[str, Any]:
+        """Read the status again, with the number of coordinations in each state."""
+        self.status = self.reader.status()
+        return self.status
+
+    def census(self, states: list[str]) -> Census:
+        """Count the runs in these states, up to `COUNT_MAX`."""
+        try:
+            return Census(self.reader.census(states, COUNT_MAX))
+        except JournalError:
+            # The index of runs cannot be updated on a full disk, which is reported separately.
+            if full_disk((status := self.reader.status())["location"]) is None:
+                raise
+            return Census({"status": status, "counts": [], "queues": {}})
 
     def processes(self) -> dict[str, str]:
         """Return the names of the journal's other live processes, by instance id."""

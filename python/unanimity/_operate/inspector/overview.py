@@ -36,7 +36,7 @@ class DeploymentOverview(Overview):
     def __init__(self, reading: Deployment, is_configured: bool) -> None:
         """Read all parts."""
         reader = reading.reader
-        status, problems = reading.status, reading.problems()
+        status, problems = reading.counted_status(), reading.problems()
         self.runs = dict(Census(reader.census([*RUN_STATES], UNLIMITED), UNLIMITED).totals())
         """The number of workflow runs in each state."""
         queues = find_queues(reader)
