@@ -1,6 +1,8 @@
 """A button does what its text says, and a page claims only what is true."""
 
+import asyncio
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -9,13 +11,14 @@ from operating.console_service import running_service
 from unanimity import (
     CommitResult,
     CoordinationRequest,
+    CoordinationService,
     CoordinationType,
     MemoryStore,
     Participant,
     PrepareResult,
 )
 from user_code.staged_folder import Folder
-from waiting import eventually
+from waiting import eventually, until
 
 
 class Picky(Folder):
@@ -157,6 +160,74 @@ def test_a_failing_retry_is_not_progress(tmp_path, kind):
     assert ("/act/abort" in page) == (kind == "SAGA_ORCHESTRATION")
 
 
+def travel_saga(id, *steps):
+    """A saga of these (store, type) steps, which are retried once unless their store is down."""
+    operations = [
+        {"store": store, "type": type, "max_retries": 1_000 if type == "down" else 1}
+        for store, type in steps
+    ]
+    stores = [*dict.fromkeys(store for store, _ in steps)]
+    return CoordinationRequest(id, CoordinationType.SAGA_ORCHESTRATION, stores, operations, 600)
+
+
+def travel_store(name, calls):
+    store = Participant(name)
+
+    async def step(request):
+        calls.append(type := request.operation["type"])
+        if type == "down":
+            raise ConnectionError(f"{name} is down")
+        if type == "bug" or (type == "flaky" and calls.count(type) == 1):
+            raise ValueError("no such street")
+
+    for type in ("fine", "flaky", "bug", "down"):
+        store.operation(type)(step).compensation(lambda request: None)
+    return store
+
+
+@pytest.mark.parametrize("type", ["bug", "down"])
+async def test_a_step_that_never_succeeded_stays_failed_once_it_is_compensated(make_service, type):
+    calls, saga = [], travel_saga("t", ("mail", "flaky"), ("mail", type))
+    async with make_service({"mail": travel_store("mail", calls)}) as service:
+        sent = asyncio.create_task(service.coordinate_transaction(saga))
+        if type == "down":
+            await until(lambda: calls.count("down") > 1)
+            assert await service.abort_coordination("t", "enough")
+        await sent
+        await service.wait_for("t")
+        records = [await service.describe("t")]
+    if type == "bug":
+        # The errors of a built-in store have no tracebacks.
+        steps = [replace(it, tracebacks=[]) for it in records[0].steps]
+        records.append(replace(records[0], steps=steps))
+    for timeline in (it.timeline() for it in records):
+        phases = [it.phase for it in timeline.lanes.lanes[-1].spans]
+        assert phases == ["execute", "compensate", "fail", "compensate"]
+        assert [it.what[:3] for it in timeline if " completed" in it.what] == ["t:0"]
+
+
+async def test_stuck_blames_the_store_of_the_failing_step(tmp_path):
+    stores, blamed = {name: travel_store(name, []) for name in ("seats", "mail")}, {}
+    config = {"timeouts": {"drain_seconds": 0}}
+    async with CoordinationService(stores, journal=tmp_path / "j.db", config=config) as service:
+
+        async def are_all_listed():
+            blamed.clear()
+            found = await service.stuck(after_seconds=0)
+            blamed.update({it.coordination_id: it.store for it in found if "respond" in it.cause})
+            return blamed.keys() >= sent.keys()
+
+        sent = {}
+        for saga in (
+            travel_saga("first", ("seats", "fine"), ("mail", "down")),
+            travel_saga("second", ("seats", "down")),
+        ):
+            sent[saga.coordination_id] = asyncio.create_task(service.coordinate_transaction(saga))
+            await until(are_all_listed)
+    await asyncio.gather(*sent.values())
+    assert (blamed["first"], blamed["second"]) == ("mail", "seats")
+
+
 @pytest.mark.parametrize("error", [KeyError, ConnectionRefusedError])
 def test_a_store_whose_prepare_raises_is_failing(tmp_path, error):
     class Broken(MemoryStore):
@@ -176,7 +247,7 @@ def test_only_the_store_that_rejected_is_named_and_its_message_is_found(tmp_path
     with running_service(journal, stores) as running, console(journal) as ask:
         tear(running, "torn", *stores)
         [stuck] = running.run(running.service.stuck())
-        assert stuck.cause == "search rejected the decision"
+        assert (stuck.cause, stuck.store) == ("search rejected the decision", "search")
         assert "1 found" in ask("/coordinations", q='card "Zoë" declined').body
         assert headline(ask, "/stuck", kind="parked", cause="one that is gone") == "1 stuck"
 

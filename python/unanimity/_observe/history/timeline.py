@@ -8,7 +8,7 @@ first delivery. Invariant: events in the same microsecond appear in protocol ord
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -116,7 +116,8 @@ def timeline_of(record: CoordinationRecord) -> Timeline:
     store_of = _store_of(record)
     for step in record.steps:
         name = store_of.get(step.operation_id)
-        entries += [TimelineEntry(at, name, what) for at, what in step.moments()]
+        shown = replace(step, state="failed") if _has_failed(step, record) else step
+        entries += [TimelineEntry(at, name, what) for at, what in shown.moments()]
     # The sort is stable, so events in the same microsecond stay in protocol order. The first and
     # last entries are excluded from it, because their times may be off by a few microseconds.
     entries = [began, *sorted(entries, key=lambda entry: entry.at)]
@@ -128,6 +129,17 @@ def timeline_of(record: CoordinationRecord) -> Timeline:
 
 def _store_of(record: CoordinationRecord) -> dict[str, str]:
     return {one["operation_id"]: one["store"] for one in record.operations}
+
+
+def _has_failed(step: StepRecord, record: CoordinationRecord) -> bool:
+    """Whether a step has not succeeded. Its state no longer tells once its compensation starts."""
+    if step.compensation_started_at is None:
+        return step.state == "failed"
+    # The failure of a parked step is that of its compensation.
+    is_blamed = record.failure is not None and record.failure.operation_id == step.operation_id
+    return (is_blamed and bool(step.note) and step.state != "parked") or any(
+        it.work == "execute" and it.attempt >= step.attempts for it in step.tracebacks
+    )
 
 
 def _lanes(record: CoordinationRecord, times: list[datetime]) -> Lanes:
@@ -195,7 +207,7 @@ def _lane_of_steps(store: str, steps: list[StepRecord], record: CoordinationReco
             # A failed step may have no end time; the end of its coordination is an upper bound.
             end = step.completed_at or step.compensation_started_at or record.completed_at
             is_parked = step.state == "parked"
-            has_failed = step.state == "failed" or (
+            has_failed = _has_failed(step, record) or (
                 is_parked and step.compensation_started_at is None
             )
             phase = (

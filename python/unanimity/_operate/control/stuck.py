@@ -537,9 +537,9 @@ def _way_without_retry(letter: DeadLetter, record: CoordinationRecord | None) ->
     )
 
 
-# The states of a step that is being retried.
 # The journal does not show the cause of these kinds.
 _VAGUE = ("waiting", "in doubt")
+# The states of a step that is being retried.
 _RETRIED = ("executing", "compensating")
 
 
@@ -570,8 +570,9 @@ def _classify(
                 f"fix the cause, then run `{retry}`; or repair the data in the store manually and "
                 "run the same command with 'commit' or 'abort' instead of 'retry'"
             )
-        refused = ", ".join(record._rejecting_stores) or "a store"
-        return stuck("operator", word, step, f"{refused} rejected the decision")
+        refused = record._rejecting_stores
+        cause = f"{', '.join(refused) or 'a store'} rejected the decision"
+        return stuck("operator", word, step, cause, refused[0] if len(refused) == 1 else None)
     run, is_old = record._run, now - record.created_at > timedelta(seconds=after_seconds)
     if (
         run is not None
@@ -633,8 +634,11 @@ def _classify(
     if not is_late and not is_stalled:
         return None
     note = f": {record.error_message}" if record.error_message else ""
-    known = (states.get((record.owner, store)) for store in record.participating_stores)
-    state = next((state for state in known if state is not None), None)
+    known = filter(None, (states.get((record.owner, it)) for it in record.participating_stores))
+    # A store that no step is waiting for is not the cause, unless it has been replaced.
+    pairs = zip(record.steps, record.operations, strict=False)
+    called = {operation["store"] for step, operation in pairs if step.state in _RETRIED}
+    state = next((it for it in known if not called or it.store in called or it.remedy), None)
     if state is not None:
         why = f"{state.what}: {state.why}"
         return stuck("waiting", why, state.next_step, state.what, state.store)
