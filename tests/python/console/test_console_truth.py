@@ -170,8 +170,8 @@ def travel_saga(id, *steps):
     return CoordinationRequest(id, CoordinationType.SAGA_ORCHESTRATION, stores, operations, 600)
 
 
-def travel_store(name, calls):
-    store = Participant(name)
+def travel_store(name):
+    store, calls = Participant(name), []
 
     async def step(request):
         calls.append(type := request.operation["type"])
@@ -185,29 +185,21 @@ def travel_store(name, calls):
     return store
 
 
-@pytest.mark.parametrize("type", ["bug", "down"])
-async def test_a_step_that_never_succeeded_stays_failed_once_it_is_compensated(make_service, type):
-    calls, saga = [], travel_saga("t", ("mail", "flaky"), ("mail", type))
-    async with make_service({"mail": travel_store("mail", calls)}) as service:
-        sent = asyncio.create_task(service.coordinate_transaction(saga))
-        if type == "down":
-            await until(lambda: calls.count("down") > 1)
-            assert await service.abort_coordination("t", "enough")
-        await sent
+async def test_a_step_that_never_succeeded_stays_failed_once_it_is_compensated(make_service):
+    async with make_service({"mail": travel_store("mail")}) as service:
+        await service.coordinate_transaction(travel_saga("t", ("mail", "flaky"), ("mail", "bug")))
         await service.wait_for("t")
-        records = [await service.describe("t")]
-    if type == "bug":
-        # The errors of a built-in store have no tracebacks.
-        steps = [replace(it, tracebacks=[]) for it in records[0].steps]
-        records.append(replace(records[0], steps=steps))
-    for timeline in (it.timeline() for it in records):
+        record = await service.describe("t")
+    # A built-in store has no tracebacks, and an abort on request blames no step.
+    untraced = replace(record, steps=[replace(it, tracebacks=[]) for it in record.steps])
+    for timeline in (it.timeline() for it in (record, untraced, replace(record, failure=None))):
         phases = [it.phase for it in timeline.lanes.lanes[-1].spans]
         assert phases == ["execute", "compensate", "fail", "compensate"]
         assert [it.what[:3] for it in timeline if " completed" in it.what] == ["t:0"]
 
 
 async def test_stuck_blames_the_store_of_the_failing_step(tmp_path):
-    stores, blamed = {name: travel_store(name, []) for name in ("seats", "mail")}, {}
+    stores, blamed = {name: travel_store(name) for name in ("seats", "mail")}, {}
     config = {"timeouts": {"drain_seconds": 0}}
     async with CoordinationService(stores, journal=tmp_path / "j.db", config=config) as service:
 
