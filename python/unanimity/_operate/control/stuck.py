@@ -636,7 +636,7 @@ def _classify(
     note = f": {record.error_message}" if record.error_message else ""
     known = filter(None, (states.get((record.owner, it)) for it in record.participating_stores))
     # A store that no step is waiting for is not the cause, unless it has been replaced.
-    pairs = zip(record.steps, record.operations, strict=False)
+    pairs = zip(record.steps or (), record.operations or (), strict=False)
     called = {operation["store"] for step, operation in pairs if step.state in _RETRIED}
     state = next((it for it in known if not called or it.store in called or it.remedy), None)
     if state is not None:
