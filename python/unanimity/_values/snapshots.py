@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import date, time, timedelta
-from numbers import Number
 from typing import Any
 
 from .._exceptions import InvalidRequest
@@ -41,14 +39,9 @@ def read_attributes(record: Any) -> dict[str, Any] | None:
 def differing_attributes(saved: dict[str, Any], load: Callable[[], dict[str, Any]]) -> list[str]:
     """Return the names that `load` gives other values.
 
-    Skips what is not state: a value that cannot be recorded, or one that may be an injected
-    collaborator, which is None after the load.
+    Skips what is not state: a value that cannot be recorded, such as an injected collaborator.
     """
-
-    def is_state(name: str, loaded: Any) -> bool:
-        return loaded is not None or isinstance(saved.get(name), (Number, date, time, timedelta))
-
-    first = _records({name: it for name, it in load().items() if is_state(name, it)})
+    first = _records(load())
     own = _records({name: it for name, it in saved.items() if name in first})
     return [it for it in own if not is_same(own[it], first[it])]
 

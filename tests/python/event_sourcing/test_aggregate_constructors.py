@@ -190,7 +190,7 @@ async def test_an_aggregate_that_would_load_differently_is_not_added(kind, name)
 async def test_collaborators_are_ignored_but_times_are_not(caplog):
     async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
         tickets = Aggregates(service, Ticket, "audit")
-        await tickets.add("one", Ticket(mailer="smtp"))
+        await tickets.add("one", Ticket(mailer=Audit()))
         assert not caplog.records
         with pytest.raises(InvalidUse, match="another value in 'dates'"):
             await tickets.add("two", Ticket(due=date(2031, 1, 1)))
@@ -221,12 +221,13 @@ async def test_a_date_whose_default_is_the_current_time_is_compared():
             await Aggregates(service, Loan, "audit").add("one", Loan(datetime(2031, 1, 1)))
 
 
+@pytest.mark.parametrize("due", [date(2031, 1, 1), "2031-01-01", [2031, 1]])
 @pytest.mark.parametrize("parameter", ["due", "due=None"])
-async def test_an_aggregate_that_would_lose_an_argument_is_not_added(parameter):
+async def test_an_aggregate_that_would_lose_an_argument_is_not_added(parameter, due):
     namespace = {}
     exec(f"def __init__(self, {parameter}): self.due = due; self.open()", namespace)
     kind = type("Loan", (Order,), {"__init__": namespace["__init__"]})
     async with CoordinationService({"audit": Audit()}, journal="memory:") as service:
         with pytest.raises(InvalidUse, match=r"decorate .*@event"):
-            await Aggregates(service, kind, "audit").add("one", kind(date(2031, 1, 1)))
+            await Aggregates(service, kind, "audit").add("one", kind(due))
         assert await service.read_stream("one") == []
