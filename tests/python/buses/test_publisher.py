@@ -93,3 +93,32 @@ async def test_a_bus_that_recovers_for_a_later_event_keeps_the_order_of_streams(
     async with service_of(bus) as service:
         await commit(service, "ab")
     assert sorted(bus.seen, key=lambda it: it[0]) == events_of("ab")
+
+
+async def test_a_bus_whose_failures_are_slow_gets_no_later_event_during_a_short_outage(monkeypatch):
+    def is_down(event):
+        clock[0] += 1
+        return bus.failures < 5
+
+    clock = [0]
+    monkeypatch.setattr(publisher, "monotonic", lambda: clock[0])
+    bus = SyncBus(RuntimeError, is_down)
+    async with service_of(bus) as service:
+        await commit(service, "abc")
+        await until(lambda: len(bus.seen) == 6)
+    assert bus.seen == events_of("abc")
+
+
+async def test_events_whose_rejections_are_slow_block_no_other(monkeypatch):
+    def is_bad(event):
+        clock[0] += 1
+        return event["coordination_id"].startswith("bad")
+
+    clock = [0]
+    monkeypatch.setattr(publisher, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(publisher, "_PAUSE_SECONDS_MAX", publisher._PAUSE_SECONDS_MIN)
+    bus = SyncBus(ValueError, is_bad)
+    async with service_of(bus) as service:
+        await commit(service, ["bad-1", "bad-2", "a"])
+        await until(lambda: len(bus.seen) == 2 and dropped(service) == 4)
+    assert bus.seen == events_of("a")

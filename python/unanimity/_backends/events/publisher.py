@@ -36,6 +36,9 @@ _BUILT_IN_LAG_SECONDS = 0.05
 # How long an event must fail before later ones are tried, and how many of them. An error that
 # looks like an outage is less likely to be caused by the event.
 _AFTER_ERROR, _AFTER_OUTAGE = (1.0, 100), (5.0, 3)
+# If the bus comes back while a later event is tried, that event overtakes the others. So a search
+# begins with the events of one transaction, and takes only this share of the time.
+_FIRST_SEARCH, _SEARCH_SHARE = 2, 0.1
 # How often an event may fail on a bus that has just accepted another.
 _LAST_ATTEMPTS = 3
 
@@ -127,17 +130,21 @@ class Publisher:
     async def _deliver(self, first: _Waiting) -> None:
         """Retry the first event until it is published or dropped."""
         since, pauses = monotonic(), delays(_PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX)
+        began, depth = since, _FIRST_SEARCH
         while (error := await self._attempt(first)) is not None:
             pause = next(pauses)
             if is_permanent(error) or is_closed(error):
                 return self._drop(first, error)
             seconds, count = _AFTER_OUTAGE if is_outage(error) else _AFTER_ERROR
             is_known = type(error) is self._rejection and pause == _PAUSE_SECONDS_MIN
+            count = min(count, count if is_known else depth, len(self._queue) - 1)
+            seconds = max(seconds, count * (self._failed_at - began) / _SEARCH_SHARE)
             if (is_known or monotonic() - since >= seconds) and not _is_down(error):
                 if await self._pass_rejected(count, is_outage(error)):
                     return None
-                since = monotonic()
+                since, depth = monotonic(), max(2 * count, _FIRST_SEARCH)
             await asyncio.sleep(pause)
+            began = monotonic()
         return None
 
     async def _pass_rejected(self, count: int, may_be_down: bool) -> bool:
