@@ -144,12 +144,49 @@ async def test_an_outage_does_not_park_a_sql_projection(tmp_path):
             assert await seen(service) == [1, 2]
 
 
+async def test_a_rebuild_waits_for_a_first_batch_that_is_still_committing(postgres, tmp_path):
+    address = postgres.database_with(SEEN)
+    database = address.rpartition("/")[2]
+    async with CoordinationService(stores_at(address), journal=tmp_path / "j.db") as service:
+        await append(service, "c1", deposit("ada", 1))
+        [[journal]] = postgres.query(
+            database, "DELETE FROM unanimity_projections RETURNING journal"
+        )
+        batch = f"INSERT INTO unanimity_projections VALUES ('balances', '{journal}', 1)"
+        postgres.query(database, f"BEGIN; {batch}; PREPARE TRANSACTION '{database}'")
+        is_clearing, has_committed = asyncio.Event(), asyncio.Event()
+
+        async def clear():
+            is_clearing.set()
+            await has_committed.wait()
+            await clearing(service)()
+
+        rebuilding = asyncio.create_task(service.rebuild_projection("balances", clear=clear))
+        waiting = (
+            "SELECT 1 FROM pg_stat_activity "
+            "WHERE datname = current_database() AND wait_event = 'transactionid'"
+        )
+        await until(lambda: is_clearing.is_set() or postgres.query(database, waiting))
+        postgres.query(database, f"COMMIT PREPARED '{database}'")
+        has_committed.set()
+        assert await rebuilding == 1
+        assert await seen(service) == [1]
+
+
 async def test_a_sql_projection_rejects_what_it_cannot_commit(tmp_path):
     rows = SqliteStore(tmp_path / "rows.db")
     with pytest.raises(ConfigError, match="got MemoryStore"):
         SqlProjection(MemoryStore(), print)
     with pytest.raises(ConfigError, match="synchronous"):
         SqlProjection(rows, asyncio.sleep)
+
+    def lazy(tx, event):
+        yield tx.on(rows).execute("DELETE FROM seen")
+
+    stores = {"rows": rows, "balances": SqlProjection(rows, lazy)}
+    async with CoordinationService(stores, journal="memory:") as service:
+        await append(service, "c1", deposit("ada", 1))
+        assert "returned generator" in ((await state(service)).error_message or "")
     service = CoordinationService({"balances": SqlProjection(rows, print)}, journal="memory:")
     with pytest.raises(ConfigError, match="a store that the service does not have"):
         await service.start()

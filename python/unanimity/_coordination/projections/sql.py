@@ -8,6 +8,7 @@ two transactions for the same event, at most one commits, whichever process make
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from inspect import isasyncgen, isgenerator
 from typing import TYPE_CHECKING, Any
 from weakref import proxy
 
@@ -16,7 +17,7 @@ from ..._engine import Streams
 from ..._exceptions import ConfigError, InvalidRequest, InvalidUse, Permanent
 from ..._runtime.blocking import async_of
 from ..._runtime.bridge import call_engine
-from ..._stores.answers import states_failure
+from ..._stores.answers import is_failure
 
 if TYPE_CHECKING:
     from ..._types import Event
@@ -132,6 +133,9 @@ class SqlProjector:
         if await self._store.fetch(_EXISTS[self._dialect]):
             async with self._service.transaction() as tx:
                 tx.on(self._store).execute(self._sql(_DELETE), [self._name])
+                # Only an insert conflicts with the row of a first batch that is still committing.
+                await self._move(tx, 0, 0)
+                tx.on(self._store).execute(self._sql(_DELETE), [self._name])
 
     async def _events(self, after: int, last: int) -> list[Event]:
         limit = min(last - after, _BATCH_MAX)
@@ -142,7 +146,9 @@ class SqlProjector:
         async with self._service.transaction() as tx:
             await self._move(tx, position, events[-1].global_position)
             for event in events:
-                if states_failure(result := self._apply(tx, event)) or result is False:
+                result = self._apply(tx, event)
+                # The body of a generator has not run.
+                if is_failure(result) or isgenerator(result) or isasyncgen(result):
                     raise Permanent(
                         f"its function returned {type(result).__name__} for event "
                         f"{event.global_position}; add operations, or raise an exception"
