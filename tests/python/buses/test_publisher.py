@@ -57,10 +57,12 @@ def dropped(service):
 @pytest.mark.parametrize(("make", "count"), [(Bus, 5), (Bus, 600), (SyncBus, 5)])
 async def test_close_publishes_the_events_of_an_outage_in_order(make, count, error):
     bus, names = make(error, lambda _: True), [f"t{it}" for it in range(count)]
+    first = names[0], ENDS[0]
     async with service_of(bus) as service:
         await commit(service, names)
         await until(lambda: bus.failures >= 2)
-        bus.fails = lambda _: False
+        # A later event would overtake if the bus recovered just as that event was tried.
+        bus.fails = lambda it: not bus.seen and (it["coordination_id"], it["type"]) != first
     assert bus.seen == events_of(names)
 
 
