@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
-from functools import cache
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -76,11 +77,12 @@ def restored(sample: str, folder: Path) -> Path:
     command("restore", backup, "--journal", journal)
     # The samples stand for journals that are upgraded in place.
     with closing(sqlite3.connect(journal)) as file, file:
-        file.execute(
-            "UPDATE coordination_transactions "
-            "SET metadata = '{' || substr(metadata, instr(metadata, ',') + 1) "
-            """WHERE metadata LIKE '{"unanimity.restore":%'"""
-        )
+        file.create_function("unmarked", 1, partial(re.sub, r'"unanimity\.restore":\d+,', ""))
+        for table, column in [("coordination_transactions", "metadata"), ("journal_log", "body")]:
+            file.execute(
+                f"UPDATE {table} SET {column} = unmarked({column}) "
+                f"WHERE instr({column}, 'unanimity.restore')"
+            )
     return journal
 
 
@@ -136,6 +138,9 @@ async def with_operator(journal):
 
     async def retry():
         async for it in service.list_workflows(state="parked"):
+            # A retry would also redrive its parked step, which is left to the test.
+            if it.id == "past_pivot" and await service.dead_letters():
+                continue
             run = service.get_workflow(it.id)
             if "does not record its code" in str((await run.describe()).message):
                 await run.retry()
