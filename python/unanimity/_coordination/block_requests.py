@@ -357,12 +357,13 @@ class Deliveries:
         self._prune_at = _PRUNE_MIN
 
     def add(self, id: str) -> None:
-        """Note an accepted request. A block may last for years, so finished ones are dropped."""
-        self._ids.add(id)
+        """Note a request. A block may last for years, so finished ones are dropped."""
         coordinator = self._service._coordinator
         if len(self._ids) >= self._prune_at and coordinator and self._service._is_live():
             self._ids.intersection_update(coordinator.active())
             self._prune_at = max(_PRUNE_MIN, 2 * len(self._ids))
+        # It may not have been submitted yet.
+        self._ids.add(id)
 
     async def first_attempts(self) -> None:
         """Wait until each delivery has succeeded, or has failed once. Works on any event loop."""

@@ -28,6 +28,7 @@ from unanimity import (
     TransactionState,
     ZooKeeperLockManager,
 )
+from unanimity._coordination.block_requests import _PRUNE_MIN
 from waiting import until
 
 TWO_PHASE, SAGA = CoordinationType.TWO_PHASE_COMMIT, CoordinationType.SAGA_ORCHESTRATION
@@ -499,6 +500,21 @@ async def test_a_transaction_does_not_overtake_a_change_that_has_used_its_lock(k
         store.down.clear()
         assert await change
     assert store.done == (["first"] if key == "k" else ["second", "first"])
+
+
+async def test_the_latest_of_many_changes_is_not_overtaken(make_service, store):
+    async with make_service({"s": store}) as service:
+        store.down = {"last"}
+        with pytest.raises(LockTimeout, match="'failing'"):
+            async with service.transaction() as tx:
+                await tx.lock("s", "k")
+                for _ in range(_PRUNE_MIN - 1):
+                    assert await submit(service, CHANGE, op("early", "k"))
+                change = submit(service, CHANGE, op("last", "k", max_retries=1000), id="failing")
+                await until(lambda: "last" in store.called)
+                tx.add("s", "do", name="overtaking", key="k")
+        store.down.clear()
+        assert await change
 
 
 # ---- the death of a process ----------------------------------------------------------------------
