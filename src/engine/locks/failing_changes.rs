@@ -2,7 +2,8 @@
 //!
 //! Locks are granted in arrival order. A transaction that waited for such a change would therefore
 //! keep all later changes on its key from being accepted, for as long as the store is down. A store
-//! that hangs returns no error, so a change also counts as failing once a later one is held up.
+//! that hangs returns no error, so a change that makes no progress also counts as failing once a
+//! later one is held up.
 //!
 //! Invariant: what is known about another process's change is used only while it is recent.
 
@@ -24,7 +25,7 @@ use crate::engine::table::{Entry, SlotKey};
 
 /// Shorter waits are ordinary contention, and cause no read of the journal.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// How long a change may wait for a lock that only earlier changes hold.
+/// How long a change may wait for a lock, and an earlier one may hold it without progress.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long the result of a poll is used. Polls are at most half as far apart.
 const RECENT: Duration = Duration::from_secs(1);
@@ -129,7 +130,11 @@ impl EngineState {
             let places = order.places.get(first)?;
             let is_locking = |it: &Change| order.places.get(it).is_some_and(|it| it.is_locking);
             let holder = order.queues.tickets(&key).find(|it| is_locking(it))?;
-            let trouble = match places.slot.and_then(|it| Some((it, self.table.get(it)?))) {
+            let driven = places.slot.and_then(|it| Some((it, self.table.get(it)?)));
+            // The later change may have spent its wait behind another holder.
+            let progressed_at = driven.map_or(first.0, |(_, entry)| entry.stepped_at);
+            let is_stalled = core.clock.now().since(progressed_at) >= CHANGE_WAIT_MAX;
+            let trouble = match driven {
                 Some((slot, entry)) => {
                     let read = || troubles(entry.machine.request(), &entry.machine.view().steps);
                     own.entry(slot).or_insert_with(read).get(&key)
@@ -138,7 +143,9 @@ impl EngineState {
             };
             let error = match trouble {
                 Some(Trouble::Failing(error)) => Some(error.as_str()),
-                None if holds_up_change => Some("it is slow, and later changes are waiting"),
+                None if holds_up_change && is_stalled => {
+                    Some("it is slow, and later changes are waiting")
+                }
                 _ => None,
             };
             let described = error.map(|error| {

@@ -5,6 +5,7 @@ import os
 import signal
 import sqlite3
 import sys
+import time
 from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 from pathlib import Path
 
@@ -354,6 +355,26 @@ async def test_a_change_is_accepted_behind_a_transaction_that_waits_for_a_stalle
         gate.set()
         assert all(await asyncio.gather(*tasks))
     assert store.done == ["first", "second", "third"]
+
+
+async def test_a_change_is_not_slow_because_a_later_one_has_waited_long(make_service, store):
+    async def has_waiters():
+        return sum(it.state == "waiting" for it in await service.locks("s/k")) == len(tasks)
+
+    store.hooks["first"], tasks = lambda: asyncio.sleep(0.3), []
+    async with make_service({"s": store}) as service:
+        holding, gate = submit(service, TWO_PHASE, op("hold", "k")), store.hold("hold")
+        await until(lambda: store.called)
+        for kind, name in [(CHANGE, "first"), (TWO_PHASE, "write"), (CHANGE, "later")]:
+            tasks.append(submit(service, kind, op(name, "k")))
+            await until(has_waiters)
+        queued_at = time.monotonic()
+        await until(lambda: time.monotonic() - queued_at > 1)
+        released_at = time.monotonic()
+        gate.set()
+        # On a busy machine, the first change may really take a second.
+        assert await tasks[1] or time.monotonic() - released_at > 0.9
+        await asyncio.gather(holding, *tasks)
 
 
 async def test_a_change_is_accepted_behind_a_transaction_that_waits_for_a_failing_one(
