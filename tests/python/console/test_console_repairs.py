@@ -12,8 +12,8 @@ from operating import console_runs as runs
 from operating.console_client import Outline, console
 from operating.console_service import running_service
 from unanimity import CoordinationService, InvalidRequest, durable
-from unanimity._operate.console import router as pages
 from unanimity._operate.console.pages import overview as run_overview
+from unanimity._operate.control import deployment
 from waiting import eventually
 
 HOSTILE = "<img src=x onerror=alert(1)> & 100%"
@@ -84,7 +84,7 @@ def test_a_failure_is_open_until_its_rerun_and_repaired_when_the_last_rerun_comp
 def test_partial_counts_look_neither_exact_nor_healthy(site, monkeypatch):
     running, ask = site
     monkeypatch.setattr(run_overview, "_FAILURES_MAX", 2)
-    monkeypatch.setattr(pages, "COUNT_MAX", 2)
+    monkeypatch.setattr(deployment, "COUNT_MAX", 2)
     for id in "abc":
         runs.start(running, mail, "bad", id=id, until="failed")
     assert "<h1>2+ runs failed<" in ask("/").body

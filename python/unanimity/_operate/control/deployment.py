@@ -213,7 +213,7 @@ class Deployment:
     def census(self, states: list[str]) -> Census:
         """Count the runs in these states, up to `COUNT_MAX`."""
         try:
-            return Census(self.reader.census(states, COUNT_MAX))
+            return Census(self.reader.census(states, COUNT_MAX), COUNT_MAX)
         except JournalError:
             # The index of runs cannot be updated on a full disk, which is reported separately.
             if full_disk((status := self.reader.status())["location"]) is None:

@@ -22,7 +22,7 @@ impl Workflow {
     fn pinned_code(&self) -> Option<(Code, i64)> {
         let restore = self.assignment.request.metadata.get(RESTORE_KEY)?.as_int()?;
         let code = self.history.code.clone().unwrap_or_default();
-        // The mark is the time of the restore. That of a cluster is a log index, far below any time.
+        // The mark is the time of the restore. A cluster's is a log index, far below any time.
         let was_early = |start: Timestamp| (self.began_at.0..start.0).contains(&restore);
         let may_have_run = !self.options.start_at.is_some_and(was_early);
         (may_have_run && code.accepted_restore != Some(restore)).then_some((code, restore))
