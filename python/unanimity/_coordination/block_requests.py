@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._backends.locks.block_locks import (
     DELIVERY_SECONDS,
     LentLock,
+    PendingDeliveries,
     annotated,
     cover,
     covering,
@@ -212,7 +213,7 @@ async def blocker_of(
     service: ServiceCore,
     request: CoordinationRequest,
     name: str,
-    changes: Deliveries | None,
+    changes: PendingDeliveries | None,
     borrowers: Sized = (),
 ) -> str | None:
     """Wait for the earlier requests that use the caller's lock. Says what remains, if anything."""
@@ -220,7 +221,7 @@ async def blocker_of(
     seconds = min(timeout, _VACATE_SECONDS) if isinstance(timeout, (int, float)) else 0
     until, backoff = monotonic() + seconds, Backoff(*_POLL_SECONDS)
     while borrowers or (changes is not None and await changes.hold_key()):
-        [failing] = await service._call_coordinator(Coordinator.failing_changes, [name])
+        [failing] = await service._call_coordinator(Coordinator.failing_changes, [(name, 0)])
         if not monotonic() < until or (changes is not None and failing):
             return str(failing or "an unfinished request of the lock's holder")
         await backoff.sleep()

@@ -563,8 +563,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceReads):
         manager, built_in = self._manager(), self._built_in_locks()
         return [built_in] if manager is built_in else [manager, built_in]
 
-    async def _failing_changes(self, lock_names: list[str]) -> list[str]:
-        return await self._call_coordinator(Coordinator.failing_changes, lock_names)
+    async def _failing_changes(self, waits: list[tuple[str, int]]) -> list[str]:
+        return await self._call_coordinator(Coordinator.failing_changes, waits)
 
     async def _choose_locks(self) -> None:
         if self._has_locks():

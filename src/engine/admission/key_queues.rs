@@ -42,6 +42,8 @@ pub(crate) struct Places {
     pub(crate) troubles: BTreeMap<OrderingKey, Trouble>,
     /// When that was, if another process drives it.
     pub(crate) polled_at: Timestamp,
+    /// When that poll was sent.
+    pub(crate) asked_at: Timestamp,
 }
 
 /// The per-key queues of operations.

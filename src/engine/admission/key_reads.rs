@@ -52,6 +52,8 @@ pub(crate) struct KeyReads {
     pub(crate) is_stale: bool,
     is_reading: bool,
     is_polling: bool,
+    /// When the latest poll was sent.
+    pub(crate) asked_at: Timestamp,
     poll_at: Option<Timestamp>,
     rests_until: Timestamp,
     quiet_until: Timestamp,
@@ -205,7 +207,7 @@ impl EngineState {
         if order.reads.poll_at.take_if(|at| *at == planned).is_none() {
             return;
         }
-        order.reads.is_polling = true;
+        (order.reads.is_polling, order.reads.asked_at) = (true, core.clock.now());
         let fronts =
             order.awaited.iter().flat_map(|key| order.queues.tickets(key).take(POLLED_MAX));
         let mut asked: BTreeSet<Change> = fronts.cloned().collect();

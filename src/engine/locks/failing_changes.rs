@@ -5,7 +5,8 @@
 //! that hangs returns no error, so a change that makes no progress also counts as failing once a
 //! later one is held up.
 //!
-//! Invariant: what is known about another process's change is used only while it is recent.
+//! Invariant: what is known about another process's change is used only while it is recent, and
+//! only for requests that were already waiting when it was read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -33,6 +34,16 @@ const RECENT: Duration = Duration::from_secs(1);
 const KEYS_MAX: usize = 256;
 
 type Troubles = BTreeMap<OrderingKey, Trouble>;
+
+/// What one pass over the waits has found out.
+#[derive(Default)]
+struct Review {
+    /// The troubles of this process's changes.
+    own: HashMap<SlotKey, Troubles>,
+    /// The locks for which changes have waited too long, and when the last of those began to wait.
+    held_up: BTreeMap<ResourceId, Timestamp>,
+    found: BTreeMap<ResourceId, Option<(String, Timestamp)>>,
+}
 
 impl Places {
     fn trouble(&self, key: &OrderingKey, now: Timestamp) -> Option<&Trouble> {
@@ -64,9 +75,11 @@ impl EngineState {
         first.and_then(|it| it.trouble(key, now)) == Some(&Trouble::Parked)
     }
 
-    /// Takes the result of a poll.
+    /// Takes the result of the current poll.
     pub(crate) fn note_foreign_troubles(&mut self, core: &Core, change: &Change, found: &Troubles) {
-        if self.key_order.places.get(change).is_some_and(|it| it.slot.is_none()) {
+        let order = &mut self.key_order;
+        if let Some(places) = order.places.get_mut(change).filter(|it| it.slot.is_none()) {
+            places.asked_at = order.reads.asked_at;
             self.note_troubles(core, change, found.clone());
         }
     }
@@ -115,15 +128,27 @@ impl EngineState {
         found
     }
 
-    /// Describes the failing change for which a lock would wait. The changes of other processes are
-    /// looked up for the next call. `own` caches the troubles of this process's changes.
-    /// `holds_up_change` says whether a later change has waited too long behind that lock.
+    /// Describes the failing change that blocks a request, which has waited for a lock since then.
+    fn blocker(
+        &mut self,
+        core: &Core,
+        (resource, since): (&ResourceId, Timestamp),
+        review: &mut Review,
+    ) -> Option<String> {
+        let Review { own, held_up, found } = review;
+        let look = || self.failing_change(core, (resource, held_up.get(resource).copied()), own);
+        let (described, until) = found.entry(resource.clone()).or_insert_with(look).as_ref()?;
+        (since <= *until).then(|| described.clone())
+    }
+
+    /// Describes the failing change for which a lock would wait, and returns the last arrival to
+    /// which that applies. The changes of other processes are looked up for the next call.
     fn failing_change(
         &mut self,
         core: &Core,
-        (resource, holds_up_change): (&ResourceId, bool),
+        (resource, held_up_at): (&ResourceId, Option<Timestamp>),
         own: &mut HashMap<SlotKey, Troubles>,
-    ) -> Option<String> {
+    ) -> Option<(String, Timestamp)> {
         self.queues_under(core, resource).into_iter().find_map(|key| {
             let order = &self.key_order;
             let first = order.queues.tickets(&key).next()?;
@@ -141,14 +166,16 @@ impl EngineState {
                 }
                 None => places.trouble(&key, core.clock.now()),
             };
-            let error = match trouble {
-                Some(Trouble::Failing(error)) => Some(error.as_str()),
-                None if holds_up_change && is_stalled => {
-                    Some("it is slow, and later changes are waiting")
+            let known_at = if driven.is_some() { core.clock.now() } else { places.asked_at };
+            let error = match (trouble, held_up_at) {
+                (Some(Trouble::Failing(error)), _) => Some((error.as_str(), known_at)),
+                (None, Some(at)) if is_stalled => {
+                    // The arrival of a caller's own wait is known only roughly.
+                    Some(("it is slow, and later changes are waiting", known_at.min(at + WAIT_MIN)))
                 }
                 _ => None,
             };
-            let described = error.map(|error| {
+            let described = error.map(|(error, until)| {
                 let behind = if holder == first {
                     String::new()
                 } else {
@@ -156,11 +183,12 @@ impl EngineState {
                 };
                 // Only the ids of blockers are in single quotes.
                 let error = error.replace('\'', "\"");
-                format!(
+                let described = format!(
                     "the eventual change '{}'{behind}, whose delivery is failing ({error}); try \
                      again once it is delivered or parked",
                     holder.1
-                )
+                );
+                (described, until)
             });
             if places.slot.is_none() {
                 self.key_order.await_journal(core, &key);
@@ -175,23 +203,19 @@ impl EngineState {
         }
     }
 
-    /// The locks for which changes have waited too long, and when the last of those began to wait.
-    fn held_up_changes(
-        &self,
-        waits: &[SlotKey],
-        now: Timestamp,
-    ) -> BTreeMap<ResourceId, Timestamp> {
-        let mut found = BTreeMap::new();
-        for entry in waits.iter().filter_map(|key| self.table.get(*key)) {
-            if is_change(entry.machine.request()) && now.since(entry.stepped_at) >= CHANGE_WAIT_MAX
-            {
-                for (resource, _) in entry.awaited_locks() {
-                    let last = found.entry(resource).or_insert(entry.stepped_at);
-                    *last = entry.stepped_at.max(*last);
-                }
+    fn begin_review(&self, now: Timestamp) -> Review {
+        let mut review = Review::default();
+        let is_held_up = |entry: &&Entry| {
+            is_change(entry.machine.request()) && now.since(entry.stepped_at) >= CHANGE_WAIT_MAX
+        };
+        for entry in self.lock_waits.iter().filter_map(|it| self.table.get(*it)).filter(is_held_up)
+        {
+            for (resource, _) in entry.awaited_locks() {
+                let last = review.held_up.entry(resource).or_insert(entry.stepped_at);
+                *last = entry.stepped_at.max(*last);
             }
         }
-        found
+        review
     }
 
     /// Cancels the lock requests of coordinations that wait for a failing change.
@@ -220,17 +244,13 @@ impl EngineState {
         if self.key_order.queues.is_empty() {
             return;
         }
-        let held_up = self.held_up_changes(&long, now);
-        let (mut own, mut known) = (HashMap::new(), BTreeMap::new());
+        let mut review = self.begin_review(now);
         for key in long {
             let Some(entry) = self.table.get(key) else { continue };
             let (mut locks, since) = (entry.awaited_locks(), entry.stepped_at);
             locks.retain(|(_, mode)| !mode.is_intent());
             let found = locks.into_iter().find_map(|(resource, mode)| {
-                let is_ahead = held_up.get(&resource).is_some_and(|later| since <= *later);
-                let look = || self.failing_change(core, (&resource, is_ahead), &mut own);
-                let blockers = known.entry((resource.clone(), is_ahead)).or_insert_with(look);
-                let blockers = blockers.clone()?;
+                let blockers = self.blocker(core, (&resource, since), &mut review)?;
                 Some((resource, mode, blockers))
             });
             if let (Some((resource, mode, blockers)), Some(entry)) =
@@ -248,19 +268,19 @@ impl EngineState {
 }
 
 impl Coordinator {
-    /// For each lock name, describes the failing change that holds it. The text is empty if none is
-    /// known yet, so a caller that keeps waiting asks again.
-    pub fn failing_changes(&self, names: Vec<String>, reply: EngineReply<Vec<String>>) {
+    /// For each lock name and time waited, describes the failing change that holds the lock. The
+    /// text is empty if none is known yet, so a caller that keeps waiting asks again.
+    pub fn failing_changes(&self, waits: Vec<(String, Duration)>, reply: EngineReply<Vec<String>>) {
         self.core.post_request(reply, move |state, core, reply| {
             state.read_foreign_changes(core);
-            let mut own = HashMap::new();
-            let describe = |name: &String| {
-                let resource = ResourceId::new(name).ok();
-                resource
-                    .and_then(|it| state.failing_change(core, (&it, false), &mut own))
-                    .unwrap_or_default()
+            let now = core.clock.now();
+            let mut review = state.begin_review(now);
+            let mut describe = |name: &str, waited: Duration| {
+                state.blocker(core, (&ResourceId::new(name).ok()?, now - waited), &mut review)
             };
-            reply.send(Ok(names.iter().map(describe).collect()));
+            let all =
+                waits.iter().map(|(name, waited)| describe(name, *waited).unwrap_or_default());
+            reply.send(Ok(all.collect()));
         });
     }
 }

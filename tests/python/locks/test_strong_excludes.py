@@ -111,9 +111,9 @@ def submit(service, kind, *operations, id=None, seconds=60, level="strong"):
     return asyncio.ensure_future(service.coordinate_transaction(request))
 
 
-async def is_free(service, name="s/k", **options):
+async def is_free(service, name="s/k", timeout=0, **options):
     try:
-        async with service.lock(name, timeout_seconds=0, **options):
+        async with service.lock(name, timeout_seconds=timeout, **options):
             return True
     except LockTimeout:
         return False
@@ -355,6 +355,28 @@ async def test_a_change_is_accepted_behind_a_transaction_that_waits_for_a_stalle
         gate.set()
         assert all(await asyncio.gather(*tasks))
     assert store.done == ["first", "second", "third"]
+
+
+@pytest.mark.parametrize("waiter", ["transaction", "block"])
+async def test_a_change_that_failed_in_another_process_refuses_nothing_once_delivered(
+    waiter, opened, store
+):
+    async def wait():
+        if waiter == "transaction":
+            return (await submit(second, TWO_PHASE, op("write", "k"))).success
+        return await is_free(second, timeout=60)
+
+    async with opened(store) as first, opened(store) as second:
+        store.down = {"first"}
+        change = submit(first, CHANGE, op("first", "k", max_retries=1000))
+        await until(lambda: store.called)
+        assert not await wait()
+        store.down.clear()
+        assert await change
+        async with first.lock("s/k"):
+            waiting = asyncio.ensure_future(wait())
+            await asyncio.wait([waiting], timeout=0.3)
+        assert await waiting
 
 
 async def test_a_change_is_not_slow_because_a_later_one_has_waited_long(make_service, store):

@@ -346,11 +346,12 @@ impl Coordinator {
     fn failing_changes(
         &self,
         py: Python<'_>,
-        names: Vec<String>,
+        waits: Vec<(String, u64)>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
+        let waits = waits.into_iter().map(|(name, ms)| (name, Duration::from_millis(ms))).collect();
         self.engine
-            .ask(py, future, locks::texts, |engine, reply| engine.failing_changes(names, reply))
+            .ask(py, future, locks::texts, |engine, reply| engine.failing_changes(waits, reply))
     }
 
     fn first_in_queues(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
+from time import monotonic
 from typing import Any
 from weakref import WeakMethod
 
@@ -23,17 +24,17 @@ from .waits import ON_WAIT
 
 _INTERVAL_SECONDS = 0.05
 
-Ask = Callable[[list[str]], Awaitable[list[str]]]
-"""Describes the failing change that holds each of these locks. The text is empty if none does."""
+Ask = Callable[[list[tuple[str, int]]], Awaitable[list[str]]]
+"""Takes the lock and the milliseconds of each wait, and describes its failing change, if any."""
 
 
 class LongWaits:
-    """The waits of one service's callers, each with the name of its lock."""
+    """The waits of one service's callers, each with the name of its lock and its start."""
 
     def __init__(self, ask: Ask) -> None:
         """Start without waits. `ask` must be a method, whose object is not kept alive."""
         self._ask = WeakMethod(ask)
-        self._waits: dict[asyncio.Future[Any], str] = {}
+        self._waits: dict[asyncio.Future[Any], tuple[str, float]] = {}
 
     @contextmanager
     def watching(self, name: str) -> Iterator[None]:
@@ -41,7 +42,7 @@ class LongWaits:
 
         def watch(wait: asyncio.Future[Any]) -> None:
             later = wait.get_loop().call_later
-            timer = later(_INTERVAL_SECONDS, self._add, wait, name, context=Context())
+            timer = later(_INTERVAL_SECONDS, self._add, wait, name, monotonic(), context=Context())
             wait.add_done_callback(lambda _: timer.cancel())
 
         token = ON_WAIT.set(watch)
@@ -66,25 +67,27 @@ class LongWaits:
             vars(result := LockAcquisitionResult.failed(str(error)))["_failing_change"] = change
             return result
 
-    def _add(self, wait: asyncio.Future[Any], name: str) -> None:
+    def _add(self, wait: asyncio.Future[Any], name: str, since: float) -> None:
         is_first = not self._waits
-        self._waits[wait] = name
+        self._waits[wait] = name, since
         if is_first:
             run_later(self._poll())
 
     async def _poll(self) -> None:
         while self._waits and (ask := self._ask()) is not None:
-            names, blockers = list(set(self._waits.values())), {}
+            waits, now = dict(self._waits), monotonic()
+            asked = [(name, int((now - since) * 1000)) for name, since in waits.values()]
+            blockers = []
             # A closed service ends the waits itself.
             with suppress(UnanimityError):
-                blockers = dict(zip(names, await ask(names), strict=True))
-            for wait, name in self._waits.items():
-                if blockers.get(name) and not wait.done():
-                    message = f"did not wait for the lock on '{name}'; blocked by {blockers[name]}"
+                blockers = await ask(asked)
+            for (wait, (name, _)), blocker in zip(waits.items(), blockers, strict=False):
+                if blocker and not wait.done():
+                    message = f"did not wait for the lock on '{name}'; blocked by {blocker}"
                     wait.set_exception(error := LockTimeout(message))
-                    vars(error)["_failing_change"] = blockers[name]
+                    vars(error)["_failing_change"] = blocker
             await asyncio.sleep(_INTERVAL_SECONDS)
-            self._waits = {wait: name for wait, name in self._waits.items() if not wait.done()}
+            self._waits = {wait: it for wait, it in self._waits.items() if not wait.done()}
 
 
 async def watched(request: Awaitable[LockAcquisitionResult]) -> LockAcquisitionResult:
