@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from .service import ServiceCore
 
 _STORES_KEY = "unanimity.stores"
+_AFTER_COMMIT_KEY = "unanimity.after_commit"
 
 _POLL_SECONDS = (0.02, 1.0)
 _OF_FAILED_STEPS = frozenset(
@@ -120,7 +121,9 @@ def _has_changed(row: dict[str, Any], store: str) -> bool:
     """Whether a coordination has written to a store. The journal itself has the events."""
     if row["coordination_type"] == "event_sourcing" or RUN_KEY in row["metadata"]:
         return False
-    own = (it for it in row["operations"] if it.get("store") == store)
+    later = row["metadata"].get(_AFTER_COMMIT_KEY, {}).get("operations", ())
+    changes = [*row["operations"], *(it for it in later if it.get("stream") is None)]
+    own = (it for it in changes if it.get("store") == store)
     return row["metadata"].get("unanimity.last_resource") == store or any(
         it.get("access") != "read" and it.get("type") != "check" for it in own
     )

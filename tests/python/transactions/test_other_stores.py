@@ -63,6 +63,16 @@ async def test_a_repeat_succeeds_only_for_the_store_that_has_its_changes(
     assert await submit(tmp_path, make(moved), operation, kind)
 
 
+async def test_a_repeat_fails_if_a_store_lacks_its_change_after_the_commit(tmp_path, folders):
+    operations, codes = [{**PUT, "store": "voter"}, {**PUT, "after_commit": True}], []
+    for folder in (folders[0], *folders):
+        async with service_with(tmp_path, FileStore(folder / "f"), voter=MemoryStore()) as service:
+            request = CoordinationRequest("load", TWO_PHASE, ["voter", "data"], operations)
+            codes.append((await service.coordinate_transaction(request)).code)
+            await service.wait_for("load")
+    assert codes == [None, None, "request.store_recreated"]
+
+
 @pytest.mark.parametrize("place", ["file", "postgres"])
 async def test_a_repeat_fails_for_another_store_that_is_older(tmp_path, folders, postgres, place):
     journal = tmp_path / "journal.db" if place == "file" else journal_dsn(postgres)

@@ -61,7 +61,7 @@ def check_filters(where: Mapping[str, Any]) -> None:
             _check_literal(name, wanted)
         if not comparisons and any(key in _COMPARISONS for key, _ in _entries_in(wanted)):
             raise InvalidRequest(
-                f"where cannot compare a part of {name!r}; store that part under a key of its own. "
+                f"where cannot compare a part of {name!r}; store that part under a separate key. "
                 "To compare with the value itself, write {'$eq': ...}"
             )
         for key, value in comparisons.items():
