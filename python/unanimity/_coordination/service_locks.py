@@ -356,13 +356,11 @@ class KeyLocks:
             return
         for name in sorted(needed_by(request)[0] & self._changes.keys()):
             if blocker := await blocker_of(self._service, request, name, self._changes[name]):
-                error = LockTimeout(
+                raise LockTimeout(
                     f"the transaction {self._requester_id} has made no changes, because the key "
                     f"'{name}' is blocked by {blocker}",
                     coordination_id=self._requester_id,
                 )
-                error.failure = Failure("lock_timeout", is_temporary=True)
-                raise error
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""

@@ -542,6 +542,9 @@ async def test_a_transaction_does_not_overtake_a_change_that_has_used_its_lock(k
                 tx.add("s", "do", name="second", key=key)
         store.down.clear()
         assert await change
+        if key == "k":
+            await until(lambda: service.describe(tx.coordination_id), "its record")
+            assert (await service.describe(tx.coordination_id)).failure.kind == "lock_timeout"
     assert store.done == (["first"] if key == "k" else ["second", "first"])
 
 

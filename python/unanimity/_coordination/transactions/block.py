@@ -234,13 +234,9 @@ class Transaction:
                     self.coordination_id, error, timeout_seconds, is_request=True
                 )
                 await name_blockers(self._service, error)
-            reason, kind = _LOCK_FAILURES.get(error.code, ("locks_unavailable", "outage"))
-            error.failure = Failure(kind, is_temporary=True)
-            if not (isinstance(error, LockTimeout) and timeout_seconds == 0):
-                waited_ms = int((monotonic() - began) * 1000)
-                result = True, f"transaction.aborted.{reason}", str(error), waited_ms
-                request = replace(self._request, participating_stores=[name])
-                self._service._note_unsubmitted(request, result)
+            is_probe = isinstance(error, LockTimeout) and timeout_seconds == 0
+            request = None if is_probe else replace(self._request, participating_stores=[name])
+            self._note_lock_error(error, began, request)
             await self._check_enlisted()
             raise
         if self._unseen is not None:
@@ -305,10 +301,12 @@ class Transaction:
                 # The block may have read half of a transaction, and would overwrite its repair.
                 raise self._start_error
         if self._locks is not None:
+            began = monotonic()
             try:
                 await self._locks.await_changes(self._request)
                 await self._locks.check()
-            except LockError:
+            except LockError as error:
+                self._note_lock_error(error, began, self._request)
                 await self._check_enlisted()
                 raise
         abort = None if self._unseen is None else self._unseen.abort_of(self._request)
@@ -317,6 +315,17 @@ class Transaction:
             await self._check_enlisted()
             self.result = self._service._note_refusal(self._request, abort)
             abort.raise_for_state()
+
+    def _note_lock_error(
+        self, error: LockError, began: float, request: CoordinationRequest | None
+    ) -> None:
+        """Give the error its failure, and list the request in the history if there is one."""
+        reason, kind = _LOCK_FAILURES.get(error.code, ("locks_unavailable", "outage"))
+        error.failure = Failure(kind, is_temporary=True)
+        if request is not None:
+            waited_ms = int((monotonic() - began) * 1000)
+            result = True, f"transaction.aborted.{reason}", str(error), waited_ms
+            self._service._note_unsubmitted(request, result)
 
     async def _is_unrecorded(self) -> bool:
         return await self._service._status_of(self.coordination_id) is None
