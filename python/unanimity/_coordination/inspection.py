@@ -117,9 +117,9 @@ class ServiceInspection:
         return await self._describe(coordination_id) or await self._unstarted(coordination_id)
 
     async def _unstarted(self, id: str) -> CoordinationRecord | None:
-        from .._observe.history.records import CoordinationRecord, unstarted_among, unstarted_filter
+        from .._observe.history.records import CoordinationRecord, unstarted_filter
 
-        row = unstarted_among(await self._history_rows(unstarted_filter(id), dict))
+        row = next(iter(await self._history_rows(unstarted_filter(id), dict)), None)
         return None if row is None else CoordinationRecord.from_engine(row)
 
     async def _describe(self, coordination_id: str) -> CoordinationRecord | None:

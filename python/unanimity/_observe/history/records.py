@@ -492,11 +492,6 @@ def unstarted_filter(id: str) -> dict[str, Any]:
     return {**history_filter(None, None, None, None, 1), "unstarted_id": id}
 
 
-def unstarted_among(rows: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the result of an `unstarted_filter`, which services of earlier releases ignore."""
-    return next((row for row in rows if row["epoch"] == 0), None)
-
-
 def without_hops(records: Sequence[CoordinationRecord]) -> list[CoordinationRecord]:
     """Leave out the steps of the choreographed sagas that are among these records."""
     ids = {record.coordination_id for record in records}

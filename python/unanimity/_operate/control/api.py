@@ -39,7 +39,7 @@ _READING = frozenset(
 _UNMASKED = frozenset(
     (
         *("history", "describe", "preview", "events", "stream", "list_runs", "read_run"),
-        *("drafts", "draft", "draft_diff", "records_of"),
+        *("drafts", "draft", "draft_diff", "records_of", "read_inbox"),
     )
 )
 MUTATING = frozenset(

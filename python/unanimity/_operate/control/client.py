@@ -108,8 +108,10 @@ class ServiceClient:
     list_runs = _remote(ServiceReader.list_runs)
     states = _remote(ServiceReader.states)
     read_run = _remote(ServiceReader.read_run)
-    # Older services can only read all records.
-    read_inbox = read_run
+    read_inbox = _remote(ServiceReader.read_inbox)
+    records_of = _remote(ServiceReader.records_of)
+    census = _remote(ServiceReader.census)
+    dead_letters = _remote(ServiceReader.dead_letters)
     send = _remote(ServiceReader.send)
     change_schedule = _remote(ServiceReader.change_schedule)
     resolve_call = _remote(ServiceReader.resolve_call)
@@ -123,30 +125,6 @@ class ServiceClient:
     stream_version = _remote(ServiceReader.stream_version)
     last_event = _remote(ServiceReader.last_event)
     cluster = _remote(ServiceReader.cluster)
-
-    def census(self, states: list[str], limit: int) -> dict[str, Any]:
-        """Count the runs in these states. An older service reports only its status."""
-        try:
-            return dict(self._call("census", states=states, limit=limit))
-        except ServiceClosed:
-            return {"status": self.status(), "counts": [], "queues": {}}
-
-    def records_of(self, ids: list[str]) -> list[str | None]:
-        """Return the records of several runs."""
-        return list(self._call("records_of", ids=ids))
-
-    def dead_letters(
-        self, most: int | None = None, coordination_id: str | None = None
-    ) -> list[dict[str, Any]]:
-        """List all parked steps, or those of one coordination."""
-        # Older services do not accept these arguments.
-        del most
-        rows: list[dict[str, Any]] = self._call("dead_letters")
-        return [
-            row
-            for row in rows
-            if coordination_id in (None, row["coordination_id"], row.get("saga_id"))
-        ]
 
     def locks(self) -> list[LockInfo]:
         """List the locks with their holders and waiters."""

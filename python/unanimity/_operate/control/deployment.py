@@ -31,7 +31,7 @@ from ..._exceptions import ConfigError, ConsensusError, InvalidRequest, JournalE
 from ..._observe.history.census import COUNT_MAX, Census
 from ..._observe.history.disk_space import full_disk
 from ..._observe.history.operators import SENT_BY_OPERATOR
-from ..._observe.history.records import ALL, unstarted_among, unstarted_filter
+from ..._observe.history.records import ALL, unstarted_filter
 from ..._observe.history.steps import cause_of
 from ..._workflows.client.run_listing import reject_dispatcher, summary_of
 from ..._workflows.client.step_records import describe_or_step
@@ -249,7 +249,7 @@ class Deployment:
 
     def unstarted(self, id: str) -> dict[str, Any] | None:
         """Return the latest request with this id that was refused or is waiting."""
-        return unstarted_among(self.reader.history(unstarted_filter(id)))
+        return next(iter(self.reader.history(unstarted_filter(id))), None)
 
     def open_work(
         self, after_seconds: float = AFTER_SECONDS, most: int = ALL, **known: Any

@@ -189,9 +189,7 @@ class Operator:
         progress: bulk_actions.Progress,
     ) -> bulk_actions.BulkResult:
         """Cancel, retry or rerun the selected runs. An error from `progress` stops the action."""
-        # Older services reject the fields that they do not know.
-        given = {name: it for name, it in asdict(selection).items() if it is not None}
-        arguments = {"action": action, "selection": given, "reason": reason}
+        arguments = {"action": action, "selection": asdict(selection), "reason": reason}
         found = self._call(
             "change_runs",
             {**arguments, **answers.given(), "dry_run": dry_run},
