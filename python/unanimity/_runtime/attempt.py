@@ -59,7 +59,6 @@ HOLDS_UP_PROJECTION: ContextVar[Callable[[], list[ProjectionCall]] | None] = Con
     "unanimity_projection", default=None
 )
 """Returns the calls of `apply_event` that may be waiting for the current task."""
-_Note = Callable[[Future[Any], asyncio.Future[Any]], None]
 
 
 def calling_attempt() -> Attempt | None:

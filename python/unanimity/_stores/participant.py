@@ -56,7 +56,7 @@ class ParticipantOperation:
         self.participant = participant
         self.type = type
         self.handler = handler
-        self.run = self.run_as_compensation = _awaitable(handler)
+        self.run = _awaitable(handler)
         self.undo: Handler | None = None
         """The async function that undoes the operation, or None if none is registered."""
         update_wrapper(self, handler)

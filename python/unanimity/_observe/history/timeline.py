@@ -147,7 +147,7 @@ def _lanes(record: CoordinationRecord, times: list[datetime]) -> Lanes:
     # The start time is that of the begin record, which may be slightly after the first call.
     begin = min(times)
     lanes = [
-        _lane_of_coordinator(record, times),
+        _lane_of_coordinator(record),
         *(_lane_of_store(store, record) for store in record.stores),
     ]
     store_of = _store_of(record)
@@ -160,7 +160,7 @@ def _lanes(record: CoordinationRecord, times: list[datetime]) -> Lanes:
     return Lanes(record.coordination_id, note, begin, end, lanes)
 
 
-def _lane_of_coordinator(record: CoordinationRecord, times: list[datetime]) -> Lane:
+def _lane_of_coordinator(record: CoordinationRecord) -> Lane:
     """Build the coordinator's lane: start to first call, and last vote to decision."""
     called = [s.prepare_asked_at for s in record.stores if s.prepare_asked_at is not None]
     called += [s.started_at for s in record.steps if s.started_at is not None]

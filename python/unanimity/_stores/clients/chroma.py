@@ -132,9 +132,6 @@ class ChromaStore(PointStore):
     def _collection_id(self) -> str | None:
         return None if (found := self._existing()) is None else str(found.id)
 
-    def _collection_name(self) -> str:
-        return self._name
-
     def operations_for(  # type: ignore[override]  # put has a different signature
         self, add: AddOperation
     ) -> ChromaOperations:

@@ -323,9 +323,6 @@ class QdrantStore(PointStore):
             if offset is None:
                 return
 
-    def _collection_name(self) -> str:
-        return self._collection
-
     def _collection_id(self) -> str | None:
         try:
             with self._client_lock:
