@@ -522,6 +522,10 @@ class Guard:
                 f"unfinished{where if processes else ''}; `unanimity stuck` shows why"
             ) from None
 
+    async def has_holders(self) -> bool:
+        """Whether an earlier block may have left something to wait for."""
+        return bool(await self._holders())
+
     async def _holders(self) -> list[str]:
         is_exclusive = self._mode is LockType.EXCLUSIVE
         return [

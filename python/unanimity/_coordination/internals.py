@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from .._observe.history.records import CoordinationRecord
     from .._observe.tracing import Tracing
     from .._runtime.attempt import AttemptGroup, ProjectionCall
-    from .._types import CoordinationRequest, CoordinationResult
+    from .._types import CoordinationRequest, CoordinationResult, LockType
     from .inspection import Arguments
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
@@ -328,6 +328,10 @@ class TransactionInternals:
     def add(self, store: str, type: str, fields: dict[str, Any]) -> None:
         """Add an operation. Its fields may have any names."""
         self._tx._add(store, type, fields)
+
+    async def lock_if_free(self, store: str, keys: list[str], mode: LockType) -> bool:
+        """After `tx.lock` in this store and mode, try to lock further keys in one request."""
+        return await self._tx._lock_if_free(store, keys, mode)
 
     def extend_metadata(self, key: str, values: Iterable[Any]) -> None:
         """Append values to a list in the metadata, without changing the caller's dict."""

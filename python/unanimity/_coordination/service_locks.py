@@ -26,6 +26,7 @@ from .._backends.locks.native import NativeLockManager
 from .._backends.locks.owners import OwnedName, owned_name
 from .._backends.locks.releasing import acquire_after_retries, release_or_retry
 from .._backends.locks.waits import wait_of
+from .._base.batches import batches
 from .._base.ids import mint_requester
 from .._base.timeouts import with_timeout
 from .._exceptions import (
@@ -39,6 +40,7 @@ from .._exceptions import (
 )
 from .._runtime.attempt import BlockTasks, join_threads
 from .._runtime.cleanup import run_later, run_to_completion
+from .._runtime.together import together
 from .._types import CoordinationRequest, Failure, LockType
 from .block_requests import Deliveries, Guard, KeyGuard, blocker_of, wanting
 from .lock_holders import (
@@ -54,6 +56,9 @@ if TYPE_CHECKING:
     from .service import ServiceCore
 
 _INTENTS = (LockType.INTENT_EXCLUSIVE, LockType.INTENT_SHARED)
+# For fewer keys, concurrent requests save less than their tasks cost.
+_TOGETHER_MIN = 8
+KEYS_TOGETHER_MAX = 200
 
 
 class _Default(int):
@@ -310,15 +315,44 @@ class KeyLocks:
             timeout = _time_left(timeout, began)
             if not (earlier := await guard.earlier_requests(timeout)):
                 break
-            self._held = [it for it in self._held if it not in granted]
-            self._held_in_custom = [it for it in self._held_in_custom if it not in in_custom]
-            await run_to_completion(self._release(granted, in_custom))
+            await self._give_back(granted, in_custom)
             timeout = await guard.await_requests(earlier, timeout)
         await self._keep([])
         hold = Hold(self, service, asyncio.current_task(), id, lend=self._lend)
         note_hold(hold)
         if self._forget_thread is None:
             self._forget_thread = note_hold_of_thread(hold)
+
+    async def take_if_free(self, store: str, keys: list[str], mode: LockType) -> bool:
+        """Lock all of these keys or none, after `take` has locked another one in the same mode.
+
+        It never waits, so the order in which the manager takes them cannot cause a deadlock.
+        """
+        service, manager, guarded = self._service, self._manager, []
+        is_own = service._manager() is manager and manager._is_own("acquire_many")
+        if len(keys) < _TOGETHER_MIN or not is_own:
+            return False
+
+        async def check_guard(name: str) -> None:
+            if await Guard(service, manager, name, mode).has_holders():
+                guarded.append(name)
+
+        names, granted = [_engine.resource_of_key(store, key) for key in keys], list[ActiveLock]()
+        # `take` reports the error, if it recurs.
+        with suppress(LockError):
+            granted, _ = await self._acquire([(name, mode) for name in names], 0)
+            await together(*map(check_guard, names))
+            if not guarded:
+                await self._keep([])
+                return True
+        if granted:
+            await self._give_back(granted, [])
+        return False
+
+    async def _give_back(self, granted: list[ActiveLock], in_custom: list[ActiveLock]) -> None:
+        self._held = [it for it in self._held if it not in granted]
+        self._held_in_custom = [it for it in self._held_in_custom if it not in in_custom]
+        await run_to_completion(self._release(granted, in_custom))
 
     async def _acquire(
         self, wishes: list[tuple[str, LockType]], timeout: float | None
@@ -364,10 +398,17 @@ class KeyLocks:
 
     async def check(self) -> None:
         """Raise LockLost if any lock was lost, since the data that was read may be stale."""
-        for held in self._held:
-            # The intent lock on the store does not protect any data that was read.
-            if held.lock_type in _INTENTS or await self._manager.renew(held.lock_id):
-                continue
+        # The intent lock on the store does not protect any data that was read.
+        locks = [it for it in self._held if it.lock_type not in _INTENTS]
+        if len(locks) < _TOGETHER_MIN:
+            for held in locks:
+                await self._check_one(held)
+        else:
+            for some in batches(locks, KEYS_TOGETHER_MAX):
+                await together(*map(self._check_one, some))
+
+    async def _check_one(self, held: ActiveLock) -> None:
+        if not await self._manager.renew(held.lock_id):
             error = LockLost(
                 f"lock {held.lock_id} was lost before the transaction {self._requester_id} "
                 "finished; no changes were made",

@@ -239,12 +239,23 @@ class Transaction:
             self._note_lock_error(error, began, request)
             await self._check_enlisted()
             raise
+        self._note_locked(name, [key], shared)
+
+    async def _lock_if_free(self, store: str, keys: list[str], mode: LockType) -> bool:
+        """See `KeyLocks.take_if_free`."""
+        self._check_not_finished()
+        if self._locks is None or not await self._locks.take_if_free(store, keys, mode):
+            return False
+        self._note_locked(store, keys, mode is LockType.SHARED)
+        return True
+
+    def _note_locked(self, store: str, keys: list[str], shared: bool) -> None:
         if self._unseen is not None:
-            self._unseen.locked.add(resource_of_key(name, key))
+            self._unseen.locked.update(resource_of_key(store, key) for key in keys)
         # The engine acquires the lock too, so that it outlives this process if the transaction
         # does.
         metadata = self._request.metadata
-        locks = [*metadata.get(READ_LOCKS_KEY, ()), [name, key, shared]]
+        locks = [*metadata.get(READ_LOCKS_KEY, ()), *([store, key, shared] for key in keys)]
         self._request.metadata = {**metadata, READ_LOCKS_KEY: locks}
 
     @noted_by(_note_call)

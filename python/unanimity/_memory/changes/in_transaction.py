@@ -10,9 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from ..._base.batches import batches
 from ..._coordination.internals import TransactionInternals
+from ..._coordination.service_locks import KEYS_TOGETHER_MAX
 from ..._coordination.transactions.block import Transaction
 from ..._exceptions import InvalidRequest
 from ..._governance.facts.marks import ERASURE_KEY, NOTED_IDS, OWNERS, lock_of_subject
@@ -99,13 +103,24 @@ class JoinedTransaction:
 
     async def lock_only(self, requests: Iterable[tuple[str, LockType]]) -> None:
         """Like `lock`, but without the general lock, which makes all erasures wait."""
+        for mode, group in groupby(filter(self._lacks, dict.fromkeys(requests)), itemgetter(1)):
+            for resources in batches([resource for resource, _ in group], KEYS_TOGETHER_MAX):
+                await self._lock_in_order(resources, mode)
+
+    async def _lock_in_order(self, resources: list[str], mode: LockType) -> None:
+        """Lock the first, and then the others: together if all are free, or else one by one."""
         store, patience = self.stores.names["rows"], self.stores.patience
-        for resource, mode in requests:
-            if self._locked.isdisjoint({(resource, mode), (resource, LockType.EXCLUSIVE)}):
-                key = resource.removeprefix(f"{store}/")
-                is_shared = mode is LockType.SHARED
-                await self._tx.lock(store, key, shared=is_shared, timeout_seconds=patience)
+        tx, is_shared = TransactionInternals(self._tx), mode is LockType.SHARED
+        keys = [it.removeprefix(f"{store}/") for it in resources]
+        for index, resource in enumerate(resources):
+            if self._lacks((resource, mode)):
+                await self._tx.lock(store, keys[index], shared=is_shared, timeout_seconds=patience)
                 self._locked.add((resource, mode))
+                if index == 0 and keys[1:] and await tx.lock_if_free(store, keys[1:], mode):
+                    self._locked.update((it, mode) for it in resources)
+
+    def _lacks(self, request: tuple[str, LockType]) -> bool:
+        return self._locked.isdisjoint({request, (request[0], LockType.EXCLUSIVE)})
 
     def unlocked(self, subjects: Iterable[str | None]) -> list[str]:
         """Return the subjects that the transaction has not locked yet."""
