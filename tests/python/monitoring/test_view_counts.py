@@ -39,6 +39,9 @@ assert main([sys.argv[1], "--journal", sys.argv[2]]) == 0
 print(*sys.modules)
 """
 UNNEEDED = (
+    "http.client",
+    "unanimity._backends.locks.native",
+    "unanimity._stores",
     "unanimity._backends.consensus.raft",
     "unanimity._backends.events.buses",
     "unanimity._workflows.client.bulk_actions",

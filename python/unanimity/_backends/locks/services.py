@@ -10,11 +10,13 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from time import time_ns
+from typing import TYPE_CHECKING
 
 from ..._base.ids import is_minted_by, mint, this_process
 from ..._engine import without_secrets
-from .managers import PostgresLockManager, ZooKeeperLockManager
-from .native import NativeLockManager
+
+if TYPE_CHECKING:
+    from .native import NativeLockManager
 
 _LABELS = {
     "journal": "the locks of the journal file",
@@ -41,6 +43,9 @@ class ServiceRecord:
 
 def new_record(manager: NativeLockManager, is_default: bool, stores: Mapping[str, object]) -> str:
     """Describe a service for the engine, as JSON."""
+    # A command only parses records, and needs no manager.
+    from .managers import PostgresLockManager, ZooKeeperLockManager
+
     kind = manager._kind
     label = _LABELS.get(kind, f"the lock manager {type(manager).__name__}")
     address = root = None

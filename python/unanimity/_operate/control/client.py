@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from functools import wraps
-from http.client import HTTPConnection, HTTPException
 from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
@@ -33,18 +32,6 @@ _Answer = TypeVar("_Answer")
 _CONNECT_SECONDS = 2.0
 _RESPONSE_SECONDS = 75.0
 _QUICK_RESPONSE_SECONDS = 5.0
-
-
-class _LocalConnection(HTTPConnection):
-    """HTTP over a local socket."""
-
-    def __init__(self, path: Path, timeout: float) -> None:
-        super().__init__("localhost", timeout=timeout)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = local_sockets.connect(self._path, _CONNECT_SECONDS)
-        self.sock.settimeout(self.timeout)
 
 
 def _remote(
@@ -72,12 +59,18 @@ class ServiceClient:
         """The service's instance id, which is the `owner` of its coordinations in the journal."""
 
     def _call(self, method: str, timeout: float = _RESPONSE_SECONDS, /, **arguments: Any) -> Any:
+        # A command imports this module even if no service is running.
+        from http.client import HTTPConnection, HTTPException
+
         # The checks before an upgrade read a journal in a cluster through its older services.
         if method in MUTATING:
             _engine.JournalReader.check_service(self.owner, f"of the service at {self._path}")
         body = _engine.values_to_json(arguments, "the arguments")
         try:
-            with closing(_LocalConnection(self._path, timeout)) as connection:
+            with closing(HTTPConnection("localhost")) as connection:
+                # With a socket, the connection never opens one of its own.
+                connection.sock = local_sockets.connect(self._path, _CONNECT_SECONDS)
+                connection.sock.settimeout(timeout)
                 connection.request("POST", f"{PREFIX}{method}", body.encode())
                 response = connection.getresponse()
                 status, answer = response.status, response.read().decode()

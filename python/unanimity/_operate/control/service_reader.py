@@ -21,7 +21,6 @@ from ..._backends.locks.views import LockTable
 from ..._base.formatting import count_of, plain
 from ..._base.log import logger
 from ..._base.workflow_names import workflows_in
-from ..._coordination.adapters import is_built_in_manager
 from ..._coordination.internals import Internals
 from ..._engine import Coordinator, Runs, Streams
 from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityError
@@ -197,6 +196,9 @@ class ServiceReader:
 
     def _read_locks(self, read: Callable[[AuditedService], Awaitable[_Answer]]) -> _Answer:
         """Query the lock manager. Raises LockError instead of waiting for an outage to end."""
+        # A command imports this module too, and needs neither stores nor lock managers.
+        from ..._coordination.adapters import is_built_in_manager
+
         service = self.service()
         error: str | None = None
         if is_built_in_manager(service.lock_manager):
