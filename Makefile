@@ -192,7 +192,7 @@ demo-build:
 	$(MAKE) --no-print-directory $(BIN)/maturin
 	$(BIN)/maturin develop --quiet --profile demo --no-default-features
 
-$(EXAMPLE_VENV)/ready: examples/requirements.txt | demo-build
+$(EXAMPLE_VENV)/ready: requirements/example.txt | demo-build
 	@$(BIN)/python -c 'import sys; sys.exit("the example needs Python 3.11 or later" if sys.version_info < (3, 11) else 0)'
 	$(BIN)/python -m venv $(EXAMPLE_VENV)
 	$(EXAMPLE_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<

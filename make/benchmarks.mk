@@ -2,7 +2,7 @@
 
 .PHONY: bench bench-peers bench-growth bench-sweep bench-counts bench-docs
 
-$(BENCH_VENV)/ready: benches/requirements.txt
+$(BENCH_VENV)/ready: requirements/bench.txt
 	$(PYTHON) -m venv $(BENCH_VENV)
 	$(BENCH_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	touch $@
@@ -15,7 +15,7 @@ bench: $(BENCH_VENV)/ready
 	$(BENCH_VENV)/bin/python benches/run.py $(BENCH)
 
 # The peers of W1 need other versions of the same packages than ours do, and Node's npm.
-$(PEERS_VENV)/ready: benches/requirements-peers.txt
+$(PEERS_VENV)/ready: requirements/bench-peers.txt
 	$(PYTHON) -m venv $(PEERS_VENV)
 	$(PEERS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	@# Only for the schema that it ships: what it needs itself, and a newer Python, it does not get.

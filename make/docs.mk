@@ -14,7 +14,7 @@ docs: python $(VENV)/dev-ready
 		crashes/test_crash_steps.py stores/test_refusals.py docs/test_killed.py docs/test_configuration_page.py \
 		guarantees/test_guarantees.py::test_the_page_shows_the_matrix)
 
-$(SITE_VENV)/ready: website/requirements.txt
+$(SITE_VENV)/ready: requirements/site.txt
 	$(PYTHON) -m venv $(SITE_VENV)
 	$(SITE_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	touch $@

@@ -110,7 +110,7 @@ simulate:
 		-E 'test(/^simulated_cluster::engines::.*seeds_test::/)'
 
 # The gate's environment, and the clients that are slow to install.
-$(CLIENTS_VENV)/ready: requirements/clients.txt examples/requirements.txt requirements/dev.txt requirements/browsers.txt $(VENV)/ready
+$(CLIENTS_VENV)/ready: requirements/clients.txt requirements/example.txt requirements/dev.txt requirements/browsers.txt $(VENV)/ready
 	$(PYTHON) -m venv $(CLIENTS_VENV)
 	$(BIN)/uv pip install --quiet --python $(CLIENTS_VENV)/bin/python -r $< || \
 		$(CLIENTS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
@@ -118,7 +118,7 @@ $(CLIENTS_VENV)/ready: requirements/clients.txt examples/requirements.txt requir
 	touch $@
 
 # Monitoring agents. Their dependencies stay apart from the clients'.
-$(AGENTS_VENV)/ready: tests/python/frameworks/agents.txt $(VENV)/ready
+$(AGENTS_VENV)/ready: requirements/agents.txt $(VENV)/ready
 	$(PYTHON) -m venv $(@D)
 	$(BIN)/uv pip install --quiet --python $(@D)/bin/python -r $(filter %.txt,$^) || \
 		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -r $(filter %.txt,$^)
@@ -136,7 +136,7 @@ mutants: $(VENV)/ready
 	.ci/install gate
 	cargo install --quiet --locked --debug --root $(MUTANTS)-tools cargo-mutants@27.1.0
 	$(PYTHON) -m venv $(MUTANTS)-tools
-	$(MUTANTS)-tools/bin/pip install --quiet --disable-pip-version-check -r tests/mutants/requirements.txt
+	$(MUTANTS)-tools/bin/pip install --quiet --disable-pip-version-check -r requirements/mutants.txt
 	rm -rf $(MUTANTS)
 	git clone --quiet . $(MUTANTS)
 	cd $(MUTANTS) && PATH=$(MUTANTS)-tools/bin:$$PATH python tests/mutants/plant.py $(or $(SEED),1) $(or $(COUNT),40)

@@ -6,7 +6,7 @@
 licences: $(BIN)/python
 	$(BIN)/python packaging/licences.py
 
-$(PACKAGING)/ready: packaging/requirements.txt
+$(PACKAGING)/ready: requirements/packaging.txt
 	$(PYTHON) -m venv $(PACKAGING)
 	$(PACKAGING)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<
 	touch $@

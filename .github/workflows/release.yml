@@ -46,7 +46,7 @@ jobs:
       - uses: $/.github/actions/rust
       - run: python packaging/address.py "$URL" "$GITHUB_REF_NAME"
         shell: bash
-      - run: python -m pip install -r packaging/requirements.txt
+      - run: python -m pip install -r requirements/packaging.txt
       - run: python packaging/targets.py wheels native
       - uses: actions/upload-artifact@v4
         with:
@@ -74,7 +74,7 @@ jobs:
       - uses: $/.github/actions/rust
       - run: python packaging/address.py "$URL" "$GITHUB_REF_NAME"
         shell: bash
-      - run: python -m pip install -r packaging/requirements.txt
+      - run: python -m pip install -r requirements/packaging.txt
       - run: python packaging/targets.py wheels ${{ matrix.target }}
       - uses: actions/upload-artifact@v4
         with:
