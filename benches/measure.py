@@ -132,18 +132,20 @@ def percentiles(latencies: list[float]) -> Row:
 
 def server_cpu_seconds(postmaster: int | None) -> float:
     """Add up the CPU time of a process and its children, excluding those that have exited."""
-    if postmaster is None:
-        return 0.0
-    nanoseconds = 0
-    for path in Path("/proc").glob("[0-9]*"):
+    return sum(nanoseconds for _, nanoseconds, _ in threads_of(postmaster)) / 1e9
+
+
+def threads_of(parent: int | None, *, children: bool = True) -> Iterator[tuple[str, int, int]]:
+    """Yield the name of each thread, its CPU time in nanoseconds, and how often it has run."""
+    for path in Path("/proc").glob("[0-9]*" if children else str(parent)) if parent else ():
         try:
             # The name in parentheses may contain anything, so fields are counted from its end.
-            parent = int((path / "stat").read_text().rpartition(")")[2].split()[1])
-            if postmaster in (int(path.name), parent):
+            own_parent = int((path / "stat").read_text().rpartition(")")[2].split()[1])
+            if parent in (int(path.name), own_parent):
                 # Avoid the ticks in `stat`, whose rounding errors dominate with many processes. A
                 # process's own file counts only its first thread.
                 for task in (path / "task").iterdir():
-                    nanoseconds += int((task / "schedstat").read_text().split()[0])
+                    nanoseconds, _, turns = map(int, (task / "schedstat").read_text().split())
+                    yield (task / "comm").read_text().strip(), nanoseconds, turns
         except (OSError, ValueError):
             continue  # it has just exited
-    return nanoseconds / 1e9
