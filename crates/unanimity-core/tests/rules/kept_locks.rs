@@ -526,3 +526,29 @@ fn a_line_that_is_stuck_is_forwarded_in_its_order() {
     assert_eq!(forwarded_at(Timestamp(-1) + periods.forward_after), []);
     assert_eq!(forwarded_at(Timestamp(0) + periods.forward_after), ids);
 }
+
+#[test]
+fn the_checks_that_no_request_waits_for_are_made_together() {
+    let (periods, locks) = (Periods::default(), random_locks(&mut Random::new(0), 0));
+    let mut machine = KeptLocks::new(periods, 1 << 40);
+    for id in [1, 2].map(WaitId) {
+        machine.request(Timestamp(0), (id, name_of(id)), locks.clone(), None);
+    }
+    for effect in machine.take_effects() {
+        let Effect::Take(tenure, lock) = effect else { panic!("{effect:?}") };
+        let finding = Finding { counter: 1, is_wanted: false };
+        machine.answered(Timestamp(0), (tenure, &lock), Some(finding));
+    }
+    machine.reserved(Timestamp(0), 100);
+    let loans = machine.take_effects().into_iter().flat_map(|effect| match effect {
+        Effect::Lend(_, loans) => loans,
+        _ => Vec::new(),
+    });
+    let now = Timestamp(0) + periods.keep;
+    machine.give_back(now, &loans.map(|it| it.lock_id).collect::<Vec<_>>());
+    assert!(matches!(machine.take_effects()[..], [Effect::Lend(WaitId(2), _)]));
+    machine.tick(now);
+    let checks = machine.take_effects();
+    assert!(checks.iter().all(|it| matches!(it, Effect::Check(_))), "{checks:?}");
+    assert_eq!(checks.len(), locks.len());
+}

@@ -120,7 +120,7 @@ impl KeptLocks {
         is_admitted && token <= counter
     }
 
-    fn check(&mut self, now: Timestamp, lock: &Lock) {
+    pub(super) fn check(&mut self, now: Timestamp, lock: &Lock) {
         if let Some(kept) = self.kept_mut(lock).filter(|kept| !kept.is_asking && !kept.is_wanted) {
             (kept.is_asking, kept.asked_at) = (true, now);
             let tenure = kept.tenure;
@@ -161,7 +161,7 @@ impl KeptLocks {
             // The next borrower should not have to wait for the server.
             let (is_reused, is_due) = (*is_reused, now.since(kept.asked_at) >= keep);
             if is_reused && is_due {
-                self.check(now, &lock);
+                self.unchecked.push(lock.clone());
             }
             if is_reused && lock.is_exclusive() {
                 self.reserve(&lock);

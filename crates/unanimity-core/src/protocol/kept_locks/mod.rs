@@ -118,6 +118,8 @@ pub struct KeptLocks {
     /// The highest known value of the server's counter.
     counter: u64,
     is_reserving: bool,
+    /// The locks that the next tick checks together, because nobody is waiting for the result.
+    unchecked: Vec<Lock>,
     /// Numbers the tenures, and the loans whose tokens may repeat.
     serial: u64,
     effects: Vec<Effect>,
@@ -191,6 +193,7 @@ impl KeptLocks {
             borrowers: BTreeMap::new(),
             counter: 0,
             is_reserving: false,
+            unchecked: Vec::new(),
             serial: first_serial,
             effects: Vec::new(),
         }
@@ -370,6 +373,9 @@ impl KeptLocks {
         let idle = self.entries.values().flatten().filter(is_idle);
         for lock in idle.map(|entry| entry.lock.clone()).collect::<Vec<_>>() {
             self.end_tenure(now, &lock);
+        }
+        for lock in std::mem::take(&mut self.unchecked) {
+            self.check(now, &lock);
         }
         self.entries.retain(|_, entries| {
             entries.retain(|entry| match entry.state {
