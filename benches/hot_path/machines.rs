@@ -78,6 +78,7 @@ pub(crate) fn two_phase(count: u64) -> Ready {
         let plan = two_phase::Plan {
             participants: request.stores.iter().map(participant).collect(),
             consensus: false,
+            records_votes: false,
             lock_timeout: WAIT,
             prepare_timeout: WAIT,
             commit_timeout: WAIT,

@@ -448,7 +448,10 @@ impl EngineState {
             entry.events_through = Some(through);
         }
         match answer {
-            Answer::Decided(existing) if record.decision != Some(existing) => {
+            // While its votes are written, a machine may learn the decision from the cluster.
+            Answer::Decided(existing)
+                if record.decision.or_else(|| entry.machine.view().decision) != Some(existing) =>
+            {
                 entry.progress.clear_effects();
                 entry.in_doubt_at = None;
                 self.step(core, key, Input::Overruled(existing));

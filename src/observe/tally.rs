@@ -47,9 +47,10 @@ impl Codes {
 /// The values of the `phase` label.
 const PHASES: [&str; 6] = ["prepare", "commit", "abort", "execute", "compensate", "apply"];
 /// The kinds of records that a coordination may wait for, as in `Record::kind`.
-const RECORDS: [&str; 11] = [
+const RECORDS: [&str; 12] = [
     "begin",
     "adopted",
+    "prepared",
     "decision",
     "heuristic",
     "end",

@@ -358,6 +358,8 @@ impl Core {
         two_phase::Plan {
             participants: participants.collect(),
             consensus: self.ports.consensus.is_some(),
+            records_votes: self.ports.journal.records_votes()
+                && self.ports.consensus.as_ref().is_some_and(|it| it.is_built_in()),
             lock_timeout: options.lock_answer_timeout(),
             prepare_timeout: options.prepare_timeout,
             commit_timeout: options.commit_timeout,

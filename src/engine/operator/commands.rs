@@ -60,7 +60,7 @@ use crate::engine::{Coordinator, Found, Waiter};
 pub(crate) const NOT_WAITING: &str =
     "it is not waiting for an operator; wait for it to finish, or abort it";
 
-/// How long an abort waits for a last resource whose statements it has cancelled.
+/// How long an abort waits for a decision that it has caused, but cannot record.
 const CANCEL_WAIT: Duration = Duration::from_secs(2);
 const CANCEL_POLL: Duration = Duration::from_millis(20);
 
@@ -373,11 +373,16 @@ impl Core {
         };
         let id = request.id.clone();
         store.cancel(&id, "");
-        self.ports.runtime.spawn_boxed(async move {
+        core.await_abort(id, reply);
+    }
+
+    /// Waits for a decision that is about to be made, and responds with whether it is abort.
+    fn await_abort(self: Arc<Self>, id: CoordinationId, reply: EngineReply<bool>) {
+        self.ports.runtime.clone().spawn_boxed(async move {
             let until = tokio::time::Instant::now() + CANCEL_WAIT;
             let decision = loop {
                 tokio::time::sleep(CANCEL_POLL).await;
-                let found = answer_of(|reply| core.describe(id.clone(), reply)).await;
+                let found = answer_of(|reply| self.describe(id.clone(), reply)).await;
                 match found.map(|found| found.and_then(|it| it.stored.decision)) {
                     Ok(None) if tokio::time::Instant::now() < until => {}
                     decision => break decision,
@@ -515,9 +520,17 @@ impl Core {
     ) {
         let append = Append::forced(id.clone(), epoch, self.clock.now(), record);
         self.ports.journal.append(&mut vec![append]);
-        let is_abort = |found: Found| found.stored.decision == Some(Decision::Abort);
-        let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
-            Ok(found?.is_some_and(is_abort))
+        let this = self.this.clone();
+        let reply = reply.after(move |found: Option<Found>, reply| {
+            match (found.map(|it| it.stored), this.upgrade()) {
+                // The votes came first, so only the owner can record what the cluster has decided.
+                (Some(stored), Some(core)) if stored.is_prepared() => {
+                    core.await_abort(stored.request.id.clone(), reply);
+                }
+                (stored, _) => {
+                    reply.send(Ok(stored.is_some_and(|it| it.decision == Some(Decision::Abort))));
+                }
+            }
         });
         self.find_stored(id, reply);
     }

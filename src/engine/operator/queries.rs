@@ -35,6 +35,9 @@ use crate::engine::{Coordinator, Found, Waiter};
 
 /// How long listing the active coordinations waits for the journal.
 pub const LIST_WAIT: Duration = Duration::from_secs(1);
+/// How often a query looks for the decision that follows the votes, and for how long.
+const DECISION_POLL: Duration = Duration::from_millis(5);
+const DECISION_POLLS: u32 = 100;
 
 /// Builds a coordination's result from its state in the journal.
 pub(crate) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {
@@ -298,7 +301,14 @@ impl EngineState {
         }
         // Flush queued records first, so that the query sees them.
         self.flush(core);
-        core.find_stored(id, reply);
+        let (this, id) = (core.this.clone(), id.clone());
+        let reply = reply.after(move |found: Option<Found>, reply| match (found, this.upgrade()) {
+            (Some(Found { stored, active }), Some(core)) => {
+                core.with_decision(stored, reply, move |stored| Some(Found { stored, active }));
+            }
+            (found, _) => reply.send(Ok(found)),
+        });
+        core.find_stored(&id, reply);
     }
 
     /// Like `find`, but returns only the outcome. A request that is waiting to start is reported as
@@ -326,10 +336,15 @@ impl EngineState {
             Lookup::Absent | Lookup::Beginning(_) => None,
         };
         self.flush(core);
-        let reply =
-            reply.from_answer(move |found: Result<Vec<StoredCoordination>, JournalError>| {
-                Ok(found?.first().map(found_result).or(if_unknown))
-            });
+        let reply = core.reply(
+            move |core, found: Result<Vec<StoredCoordination>, JournalError>| match found
+                .map(|mut found| found.pop())
+            {
+                Ok(Some(stored)) => core.with_decision(stored, reply, |it| Some(found_result(&it))),
+                Ok(None) => reply.send(Ok(if_unknown)),
+                Err(error) => reply.send(Err(error.into())),
+            },
+        );
         find_results(&core.ports.journal, vec![id.clone()], reply);
     }
 
@@ -427,6 +442,34 @@ impl Core {
     /// Looks up a coordination, in memory if possible.
     pub(crate) fn describe(&self, id: CoordinationId, reply: EngineReply<Option<Found>>) {
         self.post_request(reply, move |state, core, reply| state.find(core, &id, reply));
+    }
+
+    /// Responds about a coordination, after a short wait if it has only its votes. Its caller may
+    /// already know the decision, whose record is written lazily.
+    fn with_decision<T: Send + 'static>(
+        &self,
+        mut stored: StoredCoordination,
+        reply: EngineReply<T>,
+        present: impl FnOnce(StoredCoordination) -> T + Send + 'static,
+    ) {
+        if !stored.is_prepared() {
+            return reply.send(Ok(present(stored)));
+        }
+        let journal = Arc::clone(&self.ports.journal);
+        self.ports.runtime.spawn_boxed(async move {
+            let until = stored.updated_at + DECISION_POLL * DECISION_POLLS;
+            for _ in (0..DECISION_POLLS).take_while(|_| now() < until) {
+                tokio::time::sleep(DECISION_POLL).await;
+                match answer_of(|reply| journal.find(stored.request.id.clone(), reply)).await {
+                    Ok(Some(found)) if found.is_prepared() => {}
+                    found => {
+                        stored = found.ok().flatten().unwrap_or(stored);
+                        break;
+                    }
+                }
+            }
+            reply.send(Ok(present(stored)));
+        });
     }
 
     pub(crate) fn find_stored(&self, id: &CoordinationId, reply: EngineReply<Option<Found>>) {

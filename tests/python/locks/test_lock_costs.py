@@ -232,8 +232,8 @@ async def test_the_original_deployment_sends_six_requests(deployment, postgres, 
     assert postgres.query(it.database, "SELECT count(*) FROM consensus_log") == [["40"]]
 
 
-async def test_the_original_deployment_waits_for_four_round_trips(deployment, leader):
-    """They are the locks, the begin record, the cluster's decision and the journal's copy."""
+async def test_the_original_deployment_makes_four_round_trips(deployment, leader):
+    """They are the locks, the begin record, the cluster's decision and the record of the votes."""
 
     def counts():
         return it.server.counts.round_trips, it.journal.counts.round_trips
@@ -264,3 +264,28 @@ async def test_the_original_deployment_waits_for_four_round_trips(deployment, le
     # The cheapest transaction has no periodic work.
     cheapest = min(costs, key=sum)
     assert all(cheapest) and sum(cheapest) <= 4, costs
+
+
+async def test_the_cluster_decides_while_the_journal_records_the_votes(deployment, leader):
+    class Voter(Store):
+        async def prepare_transaction(self, request):
+            ids.add(request.transaction_id)
+            it.journal.responds.clear()
+            return await super().prepare_transaction(request)
+
+    async def is_decided():
+        return ids and await leader.get_consensus_status(*ids)
+
+    ids, commits = set(), []
+    stores = {name: Voter(name, partial(commits.append, name)) for name in STORES}
+    async with deployment("zookeeper", stores, consensus_service=leader) as it:
+        before = it.journal.counts
+        running = asyncio.ensure_future(commit(it.service, ["a"]))
+        try:
+            await until(is_decided, "the cluster's decision")
+            assert it.journal.counts != before
+            assert commits == []
+        finally:
+            it.journal.responds.set()
+        await running
+    assert sorted(commits) == STORES

@@ -66,6 +66,12 @@ pub enum Record {
         /// Higher than the previous epoch.
         epoch: u32,
     },
+    /// All stores have voted in favor, and the owner commits as soon as its cluster agrees.
+    Prepared {
+        /// The stores that have nothing to commit.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        read_only: Vec<StoreName>,
+    },
     /// The point of no return.
     Decision {
         /// Commit or abort.
@@ -218,6 +224,7 @@ impl Record {
         match self {
             Self::Begin { .. } => "begin",
             Self::Adopted { .. } => "adopted",
+            Self::Prepared { .. } => "prepared",
             Self::Decision { .. } => "decision",
             Self::Heuristic { .. } => "heuristic",
             Self::End { .. } => "end",

@@ -57,6 +57,7 @@ pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
                 run.wake_at = None;
             }
         }
+        Record::Prepared { .. } => stored.state = TransactionState::Prepared,
         Record::Decision { decision, reason, .. } => decide(stored, *decision, reason.clone()),
         Record::Heuristic { store, expected, message, cause } => {
             if stored.completed_at.is_none() {

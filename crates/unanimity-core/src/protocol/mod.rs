@@ -17,8 +17,8 @@
 //!
 //! 1. Execute the effects of one step before those of the next, as defined by the ordering law.
 //!    Effects of a later step queue behind any effects of an earlier step that are still held back.
-//! 2. If the journal responds to a decision record with a different, earlier decision, drop the
-//!    effects after that record and deliver [`Input::Overruled`] with the earlier decision. An
+//! 2. If the journal responds to a record with an earlier decision that the machine does not have,
+//!    drop the effects after that record and deliver [`Input::Overruled`] with that decision. An
 //!    identical earlier decision counts as recorded. If the journal rejects a begin record because
 //!    a stream does not have the expected version, drop the effects after it and deliver
 //!    [`Input::VersionRefused`].
@@ -261,6 +261,9 @@ pub enum ProtocolError {
         /// The requested decision.
         asked: &'static str,
     },
+    /// An operator aborts a transaction that its previous owner may have begun to commit.
+    #[error("{}", operator::Rejection::MayHaveCommitted)]
+    MayHaveCommitted,
 }
 
 impl ProtocolError {

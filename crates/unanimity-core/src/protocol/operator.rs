@@ -74,6 +74,12 @@ pub enum Rejection {
     )]
     ConsensusDecides,
     #[error(
+        "all stores have voted to commit it, and an earlier process may have committed it in some \
+         of them; start a service that reaches the consensus cluster, which finishes it as \
+         decided. If the cluster is lost, resolve it as commit while a service is running"
+    )]
+    MayHaveCommitted,
+    #[error(
         "its last resource '{0}' records the outcome in the table unanimity_decisions; start a \
          service with this journal and that store to finish the coordination. If the store is \
          lost, call service.resolve() on that service"
@@ -238,6 +244,7 @@ fn for_commit(
     let request = &stored.request;
     let Some(standing) = stored.decision else {
         return match (request.last_resource(), decision) {
+            _ if stored.is_prepared() => Err(Rejection::MayHaveCommitted),
             (Some(last), _) => Err(Rejection::LastResourceDecides(request.stores[last].clone())),
             (None, Decision::Commit) => Err(Rejection::Undecided),
             (None, Decision::Abort) => Ok(Record::decision(decision, Some(reason))),

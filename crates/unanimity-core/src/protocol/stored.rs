@@ -74,6 +74,13 @@ impl<'a> ManualAction<'a> {
 }
 
 impl StoredCoordination {
+    /// Whether its last record is [`Record::Prepared`], so that stores may be committing it.
+    ///
+    /// [`Record::Prepared`]: crate::model::record::Record::Prepared
+    pub fn is_prepared(&self) -> bool {
+        self.state == TransactionState::Prepared
+    }
+
     /// What has failed. `None` after a commit, and while the outcome is unknown.
     pub fn failure(&self) -> Option<Failure> {
         if let Some(outcome) = &self.outcome {
@@ -292,6 +299,16 @@ mod tests {
                 assert_eq!(failure.map(|it| it.kind), Some(kind), "{records:?}");
             }
         }
+    }
+
+    #[test]
+    fn votes_are_read_as_they_were_written() {
+        let votes = r#"{"record":"prepared","read_only":["a"]}"#;
+        let record: Record = serde_json::from_str(votes).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), votes);
+        assert!(after(CoordinationType::TwoPhaseCommit, &[votes]).is_prepared());
+        let decision = serde_json::to_string(&Record::decision(Decision::Abort, None)).unwrap();
+        assert!(!after(CoordinationType::TwoPhaseCommit, &[votes, &decision]).is_prepared());
     }
 
     #[test]

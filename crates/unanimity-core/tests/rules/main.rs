@@ -12,6 +12,7 @@ mod protocols_page;
 #[allow(dead_code, reason = "shared with the engine's tests")]
 #[path = "../../../../tests/engine/support/random.rs"]
 mod random;
+mod recorded_votes;
 mod scenarios;
 #[allow(dead_code, reason = "shared with the engine's tests")]
 #[path = "../../../../tests/engine/support/seed.rs"]

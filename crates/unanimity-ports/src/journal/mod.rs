@@ -745,6 +745,11 @@ pub trait Journal: Send + Sync {
     /// Whether this is the only live process that has the journal open.
     fn is_alone(&self) -> bool;
 
+    /// Whether it accepts [`Record::Prepared`], and lists such a transaction for whole reads.
+    fn records_votes(&self) -> bool {
+        false
+    }
+
     /// The table for copies of a consensus service's decisions, if the journal has one.
     fn consensus_log(&self, _runtime: &Handle) -> Option<Arc<dyn DecisionTable>> {
         None

@@ -8,6 +8,7 @@ use super::{Answer, Append, JournalError, StoredCoordination};
 use crate::model::ids::InstanceId;
 use crate::model::record::Record;
 use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
+use crate::protocol::two_phase::admits;
 use crate::protocol::workflow::{Admission, admit};
 
 fn submission_of(it: &StoredCoordination) -> Submission<'_> {
@@ -68,6 +69,12 @@ pub fn response_if_skipped(
             Some(Answer::Recorded)
         }
         _ if append.epoch < stored.epoch && !is_message => Some(Answer::Deposed),
+        record if !admits(record, append.begun_at.is_some(), || stored.is_prepared()) => {
+            Some(Answer::Deposed)
+        }
+        Record::Prepared { .. } if stored.decision.is_some() => {
+            stored.decision.map(Answer::Decided)
+        }
         Record::Decision { decision, .. } => match stored.decision {
             None => None,
             Some(first) if may_be_written && first == *decision => Some(Answer::Recorded),

@@ -82,6 +82,8 @@ impl Facts {
                 _ => {}
             }
         }
+        let on_votes = leader.has_committed_on_votes(id).then_some(Decision::Commit);
+        facts.decision = facts.decision.or(on_votes);
         Some(facts)
     }
 }

@@ -54,6 +54,8 @@ pub(super) struct Leader {
     /// The index of the entry with the recovery that each process ran at its start, or 0 if the
     /// start has failed.
     pub(super) recovered_at: BTreeMap<InstanceId, usize>,
+    /// The transactions that a separate consensus service has decided to commit.
+    pub(super) agreed_commits: BTreeSet<CoordinationId>,
     pub(super) disk: Disk,
     pub(super) ended_sessions: BTreeSet<InstanceId>,
     /// A planted flaw: the records of this kind are acknowledged and not written.
@@ -70,6 +72,17 @@ pub(super) enum News {
 impl Leader {
     pub(super) fn sync(&mut self) {
         self.disk.sync(self.entries.len());
+    }
+
+    pub(super) fn has_durable_votes(&self, id: &CoordinationId) -> bool {
+        let is_votes = |(_, record): &(Timestamp, Record)| record.kind() == "prepared";
+        self.replica.coordination(id).is_some_and(|it| it.records.iter().any(is_votes))
+            && !self.disk.is_unsynced(id, "prepared")
+    }
+
+    /// Whether a commit is durable even without its decision record.
+    pub(super) fn has_committed_on_votes(&self, id: &CoordinationId) -> bool {
+        self.has_durable_votes(id) && self.agreed_commits.contains(id)
     }
 
     /// The exclusive locks that a coordination holds or has inherited.

@@ -184,6 +184,14 @@ impl Ledger {
         self.coordination(id).is_some_and(|it| submission_of(&it).supersedes(writer, begun_at))
     }
 
+    /// Whether a coordination has its votes, but no decision.
+    pub(super) fn is_prepared(&self, id: &CoordinationId) -> bool {
+        let is_last = |it: &&Record| matches!(it, Record::Prepared { .. }) || is_decision(it);
+        self.coordination(id).is_some_and(|it| {
+            it.records.iter().map(|it| &it.1).rfind(is_last).is_some_and(|it| !is_decision(it))
+        })
+    }
+
     /// Appends a record. A begin record's events are appended to `events`, which is `None` if the
     /// cluster's rules do not support events.
     pub(super) fn append(
@@ -229,6 +237,11 @@ impl Ledger {
         }
         if is_deposed {
             return Answer::Deposed;
+        }
+        if let Record::Prepared { .. } = record
+            && let Some(made) = self.decision(id)
+        {
+            return Answer::Decided(made.decision);
         }
         if let Record::Decision { decision, .. } = record {
             // A begin record that appends events is also a decision.

@@ -56,6 +56,7 @@ use self::ledger::{Ledger, LogPoint, StoredLedger};
 use self::locks::{LockRequest, Locks, Step};
 use self::sessions::Sessions;
 use super::lock_block::{is_ticket, tombstones_against};
+use super::two_phase::admits;
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::lock::WaitId;
 use crate::model::record::Record;
@@ -189,6 +190,11 @@ impl Replica {
             }
             Command::Append { id, begun_at: at @ Some(_), .. }
                 if self.ledger.supersedes(id, instance, *at) =>
+            {
+                Answer::Deposed
+            }
+            Command::Append { id, record, begun_at, .. }
+                if !admits(record, begun_at.is_some(), || self.ledger.is_prepared(id)) =>
             {
                 Answer::Deposed
             }

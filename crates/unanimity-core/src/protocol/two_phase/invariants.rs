@@ -1,7 +1,7 @@
 //! The invariants of two-phase commit, which debug builds check after every step.
 
 use super::participant::{Delivery, ParticipantState, VoteKind};
-use super::{State, TwoPhase};
+use super::{State, TwoPhase, Votes};
 use crate::model::outcome::Decision;
 use crate::model::record::{Durability, Record};
 use crate::protocol::invariants::{
@@ -61,6 +61,11 @@ impl TwoPhase {
             Record::Begin { .. } if self.is_decided_externally() || !is_listed() => {
                 Durability::Forced
             }
+            Record::Prepared { .. } => Durability::Forced,
+            Record::Decision { decision, .. } if self.votes != Votes::Unrecorded => {
+                let is_agreed = *decision == Decision::Commit && !before.is_by_operator();
+                if is_agreed { Durability::Lazy } else { Durability::Forced }
+            }
             // A last resource has the decision on disk, unless an operator has made it.
             Record::Decision { decision: Decision::Commit, .. }
                 if self.last.is_none() || before.is_by_operator() =>
@@ -84,6 +89,9 @@ impl TwoPhase {
                     TwoPhaseCall::Abort => recorded == Some(Decision::Abort),
                 };
                 require(is_due, "a call agrees with the recorded decision")
+            }
+            Effect::Propose { decision: Decision::Abort } if self.votes == Votes::Inherited => {
+                Err("nobody proposes to abort what an earlier owner may have committed")
             }
             Effect::Propose { decision } => require(
                 recorded.is_none() && (decision == Decision::Abort || self.are_all_in_favor()),

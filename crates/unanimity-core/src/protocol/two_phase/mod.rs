@@ -10,7 +10,8 @@
 //! Obermarck, "Transaction Management in the R* Distributed Database Management System", ACM TODS
 //! 11(4), 1986; X/Open XA). Read-only stores skip the second phase (same source). If there is a
 //! consensus service, the decision is proposed to it first. If its response is lost, the
-//! coordination is in doubt rather than aborted.
+//! coordination is in doubt rather than aborted. `recorded_votes` overlaps the proposal with the
+//! journal's write.
 //!
 //! One store may be the *last resource*, which does not prepare. Once all others have prepared, it
 //! commits its changes in one transaction together with a row that is the decision. For this
@@ -30,8 +31,9 @@
 //!
 //! # Invariants
 //!
-//! - Commit is called only after a forced record of the commit decision. If a last resource has
-//!   committed its row, the record only needs to be accepted.
+//! - Commit is called only after a forced record of the commit decision, or of the votes on which
+//!   the cluster has decided. If a last resource has committed its row, the record only needs to be
+//!   accepted.
 //! - COMMIT is proposed to a last resource only once, by the machine that started the coordination,
 //!   and only after all other stores have voted in favor.
 //! - This machine sets `decision` only once. Only an earlier decision in the journal can replace
@@ -46,8 +48,10 @@
 mod invariants;
 mod outcome;
 mod participant;
+mod recorded_votes;
 mod rules;
 
+pub use recorded_votes::admits;
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
 pub use super::lifecycle::RESOLVED;
@@ -67,6 +71,7 @@ use super::retry::Backoff;
 use super::{DecisionStatus, Effect, Input, Machine, ProtocolError, TwoPhaseCall, View};
 pub use outcome::contradicted_outcome;
 use participant::{Delivery, ParticipantState, Prepare, VoteKind};
+use recorded_votes::Votes;
 
 /// The properties of a store that are known before the first call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +91,8 @@ pub struct Plan {
     pub participants: Vec<ParticipantPlan>,
     /// Whether decisions are proposed to a consensus service.
     pub consensus: bool,
+    /// Whether the votes are recorded during the proposal, instead of the decision after it.
+    pub records_votes: bool,
     /// How long to wait for the lock manager.
     pub lock_timeout: Duration,
     /// The timeout for the first phase.
@@ -113,6 +120,9 @@ pub struct TwoPhase {
     prepare_until: Timestamp,
     /// The decision most recently proposed to the consensus service.
     proposal: Decision,
+    /// Whether to wait before the next proposal, because the last one has left no decision.
+    must_pause: bool,
+    votes: Votes,
     failed_reads: u32,
     read_again_at: Timestamp,
     /// The outcome, if an operator resolved the coordination against its decision.
@@ -135,6 +145,8 @@ impl TwoPhase {
             prepare_from: now,
             prepare_until: respond_by.min(now + plan.prepare_timeout),
             proposal: Decision::Commit,
+            must_pause: false,
+            votes: Votes::Unrecorded,
             failed_reads: 0,
             read_again_at: Timestamp::PAST,
             contradicted_outcome: None,
@@ -317,6 +329,8 @@ impl TwoPhase {
             let has_result = self.lifecycle.request().has_own_result();
             let durability = if has_result { Durability::Forced } else { Durability::Lazy };
             self.lifecycle.end(now, self.view(), durability, &mut effects);
+        } else if self.plan.records_votes {
+            self.propose_with_votes(&mut effects);
         } else if self.plan.consensus {
             self.lifecycle.apply(Rule::AllVotedCommitPropose);
             self.propose(Decision::Commit, &mut effects);
@@ -365,6 +379,7 @@ impl TwoPhase {
 impl TwoPhase {
     fn propose(&mut self, decision: Decision, effects: &mut Vec<Effect>) {
         self.proposal = decision;
+        self.must_pause = decision == Decision::Abort || self.votes == Votes::Inherited;
         effects.push(Effect::Propose { decision });
     }
 
@@ -405,6 +420,7 @@ impl TwoPhase {
     ) {
         let durability = match decision {
             Decision::Commit if self.last.is_none() => Durability::Forced,
+            Decision::Abort if self.votes != Votes::Unrecorded => Durability::Forced,
             // The last resource holds the decision row, which is read again after a crash.
             Decision::Commit | Decision::Abort => Durability::Accepted,
         };
@@ -452,6 +468,9 @@ impl TwoPhase {
         if self.lifecycle.state != State::Proposing {
             return self.lifecycle.ignored();
         }
+        if taken && self.votes == Votes::Own && self.proposal == Decision::Commit {
+            return self.commit_on_votes(now);
+        }
         if taken {
             return self.follow_consensus(now, self.proposal);
         }
@@ -491,7 +510,13 @@ impl TwoPhase {
                 self.presume_read_only(&read_only);
                 return self.follow_consensus(now, decision);
             }
-            (State::Reading, DecisionStatus::Open) if self.proposal == Decision::Commit => {
+            (State::Reading, DecisionStatus::Open)
+                if !self.must_pause && self.votes == Votes::Inherited =>
+            {
+                self.lifecycle.apply(Rule::VotesFound);
+                self.propose(Decision::Commit, &mut effects);
+            }
+            (State::Reading, DecisionStatus::Open) if !self.must_pause => {
                 self.lifecycle.apply(Rule::NoDecisionFound);
                 let reason = self.proposal_not_accepted();
                 self.lifecycle.reason.get_or_insert(reason);
@@ -502,8 +527,8 @@ impl TwoPhase {
                 let pause = self.plan.backoff.for_probes().delay(self.failed_reads);
                 self.read_again_at = now + pause;
                 self.failed_reads += 1;
-                // If the next read finds no decision, abort is proposed again.
-                self.proposal = Decision::Commit;
+                // If the next read finds no decision, one is proposed again.
+                (self.proposal, self.must_pause) = (Decision::Commit, false);
             }
             _ => self.lifecycle.apply(Rule::Ignored),
         }
@@ -590,6 +615,9 @@ impl TwoPhase {
                     stated_reason,
                     (Rule::AbortRequested, Rule::AbortRequestedPropose),
                 ));
+            }
+            (_, None) if self.votes == Votes::Inherited && decision == Decision::Abort => {
+                return Err(ProtocolError::MayHaveCommitted);
             }
             (State::Proposing | State::Reading | State::InDoubt, _) => {
                 let commit = decision == Decision::Commit;
@@ -903,6 +931,7 @@ impl TwoPhase {
 
     fn fold(&mut self, record: &Record) {
         match record {
+            Record::Prepared { read_only } => self.inherit_votes(read_only),
             Record::Decision { decision, reason, read_only, receipts } => {
                 self.lifecycle.decision = Some(*decision);
                 self.lifecycle.reason.clone_from(reason);
@@ -948,7 +977,10 @@ impl TwoPhase {
                 self.call_unsettled(now, decision, &mut effects);
                 self.end_if_settled(now, &mut effects);
             }
-            None if self.is_decided_externally() || self.asks_stores => {
+            None if self.is_decided_externally()
+                || self.asks_stores
+                || self.votes == Votes::Inherited =>
+            {
                 self.lifecycle.apply(Rule::ResumedUnknown);
                 self.presume_all_called();
                 effects.push(Effect::ReadDecision);

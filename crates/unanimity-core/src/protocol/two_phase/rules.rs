@@ -59,6 +59,8 @@ transitions! {
         "record DECISION commit (forced); call commit on all stores that voted COMMIT";
     AllVotedCommitPropose: [Preparing] "Voted", "the last vote, none against, consensus service or last resource" => Proposing,
         "propose COMMIT";
+    AllVotedCommitPrepared: [Preparing] "Voted", "the last vote, none against, the built-in cluster next to a journal in PostgreSQL" => Proposing,
+        "propose COMMIT; record PREPARED (forced)";
     AllReadOnly: [Preparing] "Voted", "the last vote, all are read-only, no last resource" => Ended,
         "record END (lazy; forced if the request has the result of `retry`); finish as committed: no decision is needed";
     VoteAgainst: [Preparing] "Voted", "ABORT or unknown, no consensus service" => Aborting,
@@ -79,13 +81,17 @@ transitions! {
         "record DECISION abort (accepted); call abort on all other stores";
     CommitAgreed: [Proposing, Reading] "Proposed or DecisionRead", "the decision is COMMIT" => Committing,
         "record DECISION commit (forced; accepted where a last resource has the row); call commit on all other stores that voted COMMIT";
+    PreparedCommitAgreed: [Proposing] "Proposed", "the proposal that went with PREPARED is accepted" => Committing,
+        "record DECISION commit (lazy); call commit on all stores that voted COMMIT";
     AbortAgreed: [Proposing, Reading] "Proposed or DecisionRead", "the decision is ABORT" => Aborting,
-        "record DECISION abort (accepted); call abort on all stores that responded";
+        "record DECISION abort (accepted; forced after PREPARED); call abort on all stores that responded";
     ProposalLost: [Proposing] "Proposed", "not accepted, or no response" => Reading,
         "read the decision, because an unknown result is not a failure";
     NoDecisionFound: [Reading] "DecisionRead", "no decision exists, and ABORT has not been proposed" => Proposing,
         "propose ABORT";
-    StillUndecided: [Reading] "DecisionRead", "no decision exists although ABORT was proposed, or no response" => InDoubt,
+    VotesFound: [Reading] "DecisionRead", "no decision exists, and an earlier owner has recorded PREPARED" => Proposing,
+        "propose COMMIT";
+    StillUndecided: [Reading] "DecisionRead", "no decision exists although one was proposed again, or no response" => InDoubt,
         "read again after a backoff";
     ReadAgain: [InDoubt] "TimeReached", "the backoff elapsed" => Reading,
         "read the decision";
@@ -119,7 +125,7 @@ transitions! {
         "respond with the current outcome; the coordination continues";
     ResolvedCommit: [Proposing, Reading, InDoubt] "Resolved", "commit" => Committing,
         "record the operator's DECISION commit (forced); call commit on all stores that voted in favor";
-    ResolvedAbort: [Proposing, Reading, InDoubt] "Resolved", "abort" => Aborting,
+    ResolvedAbort: [Proposing, Reading, InDoubt] "Resolved", "abort, unless an earlier owner has recorded PREPARED" => Aborting,
         "record the operator's DECISION abort (forced); call abort on all stores that responded";
     ResolvedDelivery: [Committing, Aborting] "Resolved", "the same decision" => Ended,
         "record HEURISTIC for every unresponsive store, then END (forced): the operator takes responsibility for them";

@@ -19,9 +19,9 @@
 //!
 //! # Invariants
 //!
-//! - The list is derived only from the journal's records. A commit decision is recorded before any
-//!   store receives it, and the end is recorded after the last acknowledgement. A last resource
-//!   decides by committing, so its transaction is listed from the begin record. A transaction left
+//! - The list is derived only from the journal's records. A commit decision, or the votes for it,
+//!   are recorded before any store receives it, and the end after the last acknowledgement. A last
+//!   resource decides by committing, so its transaction is listed from the begin record. One left
 //!   by a killed process has no end record, so it stays listed until it is delivered.
 //! - A reader that cannot be sure retries.
 

@@ -1,7 +1,7 @@
 //! Runs the scenarios of two-phase commit: commands in, the machine's effects out.
 //!
 //! Commands before `begin`: `stores a b/lists c/single`, `consensus`, `timeout 30s`, `eventual`,
-//! `strong a/k b/k/read a` (operations with locks), `last-resource a`.
+//! `strong a/k b/k/read a` (operations with locks), `last-resource a`, `records-votes`.
 //!
 //! Then: `begin` (or `build` alone),
 //! `vote a commit|read_only|abort|committed_before|unreachable|unknown "reason"`,
@@ -55,6 +55,7 @@ pub(super) struct TwoPhaseRunner {
     now: Timestamp,
     participants: Vec<ParticipantPlan>,
     consensus: bool,
+    records_votes: bool,
     last: Option<StoreName>,
     timeout_seconds: f64,
     consistency: &'static str,
@@ -79,6 +80,7 @@ impl TwoPhaseRunner {
             now: Timestamp(0),
             participants: Vec::new(),
             consensus: false,
+            records_votes: false,
             last: None,
             timeout_seconds: 300.0,
             consistency: "session",
@@ -103,6 +105,9 @@ impl TwoPhaseRunner {
             }
             ["consensus"] => {
                 self.consensus = true;
+            }
+            ["records-votes"] => {
+                (self.consensus, self.records_votes) = (true, true);
             }
             ["last-resource", store] => {
                 self.last = Some(StoreName::new(store).expect("a short name"));
@@ -220,6 +225,7 @@ impl TwoPhaseRunner {
         Plan {
             participants: self.participants.clone(),
             consensus: self.consensus,
+            records_votes: self.records_votes,
             lock_timeout: Duration::from_secs(30),
             prepare_timeout: Duration::from_secs(30),
             commit_timeout: Duration::from_secs(10),

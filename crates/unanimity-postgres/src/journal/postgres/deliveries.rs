@@ -122,7 +122,7 @@ async fn conflicts(
     for row in &rows {
         let stored = StoredRow::read(row)?.stored;
         let is_over = stored.completed_at.is_some();
-        if is_listed(&stored.request, stored.decision)
+        if (stored.is_prepared() || is_listed(&stored.request, stored.decision))
             && let Some(store) = read.overlap_with(&changed(&stored.request))
         {
             let id = Some(stored.request.id.clone());

@@ -407,6 +407,10 @@ impl Journal for PostgresJournal {
     }
 
     /// Always false, because a process on any machine may open the journal at any time.
+    fn records_votes(&self) -> bool {
+        true
+    }
+
     fn is_alone(&self) -> bool {
         false
     }

@@ -39,6 +39,12 @@ impl Model {
     fn is_durably_committed(&self, id: &CoordinationId) -> bool {
         let decision = self.row(id).and_then(|row| rows::decision(&row));
         let is_synced = !self.journals[0].leader().disk.is_unsynced(id, "decision");
+        if decision.is_none() && self.journals[0].leader().has_committed_on_votes(id) {
+            return true;
+        }
+        if decision == Some(Decision::Commit) && self.journals[0].leader().has_durable_votes(id) {
+            return true;
+        }
         let state = self.state();
         let row = state.stores.values().find_map(|store| store.rows.get(id));
         decision.filter(|_| is_synced).or(row.map(|row| row.0)) == Some(Decision::Commit)

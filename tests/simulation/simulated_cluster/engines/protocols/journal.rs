@@ -27,6 +27,7 @@ pub(in super::super) struct WrappedJournal {
     pub(super) cluster: Arc<Cluster>,
     pub(super) flaw: Option<Flaw>,
     pub(super) is_alone: bool,
+    pub(super) records_votes: bool,
     pub(super) has_recovered: Flag,
 }
 
@@ -41,7 +42,8 @@ impl WrappedJournal {
         // Every other start of a process has chains.
         let is_even = inner.instance().as_str().bytes().last().is_some_and(|it| it % 2 == 0);
         let (inner, chains) = (Arc::new(inner), (syncs && is_even).then(Arc::default));
-        Self { inner, chains, cluster, flaw, is_alone: false, has_recovered: Flag::default() }
+        let (is_alone, records_votes, has_recovered) = (false, false, Flag::default());
+        Self { inner, chains, cluster, flaw, is_alone, records_votes, has_recovered }
     }
 
     fn note_forced(&self, batch: &[Append]) {
@@ -186,6 +188,10 @@ impl Journal for WrappedJournal {
 
     fn is_alone(&self) -> bool {
         self.is_alone
+    }
+
+    fn records_votes(&self) -> bool {
+        self.records_votes
     }
 
     fn keeps_sleepers(&self) -> bool {

@@ -114,6 +114,8 @@ pub(in super::super) struct Model {
     /// The number of processes that clients can call.
     pub(super) processes: usize,
     pub(super) has_consensus: bool,
+    /// Whether the journal records the votes while the consensus service decides.
+    pub(super) records_votes: bool,
     pub(super) has_locks: bool,
     /// Whether the bus belongs to the journal, so that local hops skip it.
     pub(super) has_own_bus: bool,

@@ -49,11 +49,13 @@ impl Model {
             network.count("local hops");
         }
         let has_steps = matches!(protocol, Protocol::Saga | Protocol::Eventual);
+        let has_consensus = (is_transaction || protocol == Protocol::Saga) && network.chance(45);
         let model = Self {
             protocol,
             flaw,
             processes,
-            has_consensus: (is_transaction || protocol == Protocol::Saga) && network.chance(35),
+            has_consensus,
+            records_votes: has_consensus && is_transaction && network.chance(60),
             has_locks: !is_transaction || network.chance(75),
             has_own_bus,
             deduplicates: !has_steps || network.chance(50),

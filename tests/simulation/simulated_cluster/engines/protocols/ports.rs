@@ -61,6 +61,7 @@ impl Model {
         let (common, separate) = servers.split_at(servers.len() + 1 - self.journals.len());
         let (cluster, flaw, is_alone) =
             (Arc::clone(&self.journals[0]), self.flaw, self.processes == 1);
+        let records_votes = self.records_votes;
         let wrap: JournalWrapper = Box::new(move |inner| {
             Arc::new(WrappedJournal {
                 inner: Arc::new(inner),
@@ -68,6 +69,7 @@ impl Model {
                 cluster,
                 flaw,
                 is_alone,
+                records_votes,
                 has_recovered: Flag::default(),
             })
         });
@@ -233,6 +235,10 @@ fn read_only_in(evidence: &Value) -> Vec<StoreName> {
 }
 
 impl Consensus for Port {
+    fn is_built_in(&self) -> bool {
+        self.model.records_votes
+    }
+
     fn propose(
         &self,
         id: &CoordinationId,
@@ -255,7 +261,11 @@ impl Consensus for Port {
             }
             state.read_only.entry(id.clone()).or_insert_with(|| read_only_in(&evidence));
             let is_taken = model.has(Flaw::ConsensusForgets)
-                || *state.agreed.entry(id).or_insert(decision) == decision;
+                || *state.agreed.entry(id.clone()).or_insert(decision) == decision;
+            if is_taken && decision == Decision::Commit && model.records_votes {
+                model.network.count("commits on recorded votes");
+                model.journals[0].leader().agreed_commits.insert(id);
+            }
             if is_taken && drawn >= 16 { Proposal::Taken } else { Proposal::NotTaken }
         });
     }

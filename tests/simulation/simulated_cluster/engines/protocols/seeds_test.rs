@@ -22,6 +22,7 @@ const SEEDS_FOR_A_FLAW: u64 = 100;
 const FLAWS: &[(Flaw, Protocol, &str)] = &[
     (Flaw::Unwritten("begin"), Protocol::Transaction, "without a begin record"),
     (Flaw::Unwritten("decision"), Protocol::Transaction, "delivered before it is durable"),
+    (Flaw::Unwritten("prepared"), Protocol::Transaction, "delivered before it is durable"),
     (Flaw::Unwritten("heuristic"), Protocol::Transaction, "the need for an operator"),
     (Flaw::NoSync, Protocol::Transaction, "before the begin record is durable"),
     (Flaw::NoSync, Protocol::Transaction, "delivered before it is durable"),
@@ -83,6 +84,7 @@ fn every_transaction_commits_in_all_stores_or_in_none() {
     let happens = [
         "abort rows",
         "aborts in the journal",
+        "commits on recorded votes",
         "decisions of last resources",
         "heuristic outcomes",
         "locks that end with their process",
