@@ -193,15 +193,50 @@ async def test_postgres_orders_no_number_as_text_in_a_larger_expression(route, r
         "label > (SELECT ?)",
         "label > coalesce(?, label)",
         "coalesce(?, '0') <= label",
+        "label > CASE WHEN found THEN low ELSE ? END",
+        "CASE WHEN NOT found THEN coalesce(?, low) ELSE low END NOT BETWEEN low AND label",
+        "label BETWEEN lower(low) AND nullif(?, low)",
+        "label > (SELECT min(coalesce(?, low)) FROM t)",
+        "label = (SELECT label FROM t ORDER BY low, coalesce(?, label) DESC)",
+        "label > ALL(VALUES (low), (?))",
+        "label ~>~ ?",
+        "label OPERATOR(pg_catalog.>) ?",
+        'label > ? COLLATE "C"',
+        "label > ? AND length(low) < $1::int",
+        "label > (WITH p AS (SELECT ? AS v) SELECT v FROM p)",
+        "EXISTS (SELECT FROM (VALUES (?)) v(x) WHERE label OPERATOR(pg_catalog.>) x)",
+    ]
+    of_lists = ["label > ANY(?)", "label > ALL(?)", "ARRAY[label] > ?"]
+    cases = [*((it, 30) for it in rejected), *itertools.product(of_lists, [[30], (None, 2.5)])]
+    harmless = [
+        "lower(label) = ?",
+        "lower(low) NOT IN (?)",
+        "length(?) > 0",
+        "label = CASE WHEN label > low THEN ? ELSE low END",
+        "low < CASE label WHEN ? THEN label END",
+        "label > nullif(low, ?)",
+        "low BETWEEN low AND label AND ? IN (label)",
+        "label >= lower(?)",
+        "label < ? || 'x'",
+        "length(low) < ? AND label = $1::text",
+        "EXISTS (SELECT FROM (VALUES (?)) v(x) WHERE label = x AND label > low)",
     ]
     async with database.served() as served:
-        for condition in rejected:
-            with pytest.raises(TransactionAborted, match="text"):
-                await served.execute(route, f"UPDATE t SET found = true WHERE {condition}", [30])
-            with pytest.raises(StoreError, match="text"):
-                await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [30])
-        for condition in ("lower(label) = ?", "lower(low) NOT IN (?)", "length(?) > 0"):
-            assert await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [9]), condition
+        for condition, value in cases:
+            change = f"UPDATE t SET found = true WHERE {condition}"
+            with pytest.raises(TransactionAborted, match=r"text|collations"):
+                await served.execute(route, change, [value], many=False)
+            with pytest.raises(StoreError, match=r"text|collations"):
+                await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [value])
+        for condition, value in [
+            *((it, 9) for it in harmless),
+            ("label = ANY(?)", [9]),
+            ("label > ALL(?)", ["30"]),
+            ("length(label) < ALL(?)", [30]),
+        ]:
+            change = f"UPDATE t SET low = low WHERE {condition}"
+            await served.execute(route, change, [value], many=False)
+            assert await served.fetch(f"SELECT 1 FROM t WHERE {condition}", [value]), condition
         query = "SELECT 1 FROM t WHERE lower(low) < ? AND lower(label) = ?"
         assert await served.fetch(query, [date(2030, 1, 2), 9])
 

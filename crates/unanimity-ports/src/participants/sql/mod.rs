@@ -18,6 +18,7 @@ pub mod habits;
 mod in_flight;
 mod marker_gc;
 mod markers;
+mod orderings;
 pub mod placeholders;
 pub mod pool;
 pub mod reader;

@@ -8,6 +8,8 @@ use std::ops::Range;
 pub use crate::model::sql::Syntax;
 use crate::model::sql::{Kind, Token, tokens};
 
+use super::orderings::{self, ORDERINGS, Orderings};
+
 /// How a statement uses a placeholder.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Usage {
@@ -48,15 +50,12 @@ fn is_name(token: Token<'_>) -> bool {
 }
 
 const EQUALITIES: &[&str] = &["=", "==", "<>", "!="];
-const ORDERINGS: &[&str] = &["<", "<=", ">", ">="];
 const ARITHMETIC: &[&str] = &["+", "-", "*", "/", "%"];
 
 /// The state for one pair of parentheses, or for the top level.
 struct Frame {
     /// The usage of a placeholder that is an entire item of this list.
     items: Usage,
-    /// Whether the order of its items matters.
-    is_ordered: bool,
     clause: Clause,
 }
 
@@ -76,8 +75,9 @@ enum Clause {
 
 /// Returns the placeholders of a statement, in order.
 pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
-    let tokens: Vec<Token<'_>> = tokens(statement, syntax).collect();
-    let mut frame = Frame { items: Usage::Other, is_ordered: false, clause: Clause::Other };
+    let tokens = plain_tokens(statement, syntax);
+    let orderings = Orderings::of(&tokens);
+    let mut frame = Frame { items: Usage::Other, clause: Clause::Other };
     let (mut outer, mut found, mut numbering) = (Vec::new(), Vec::new(), Numbering::default());
     for (position, token) in tokens.iter().enumerate() {
         let near = |offset: isize| {
@@ -91,15 +91,11 @@ pub fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
                 span: token.start..token.start + token.text.len(),
                 usage: usage(&near, &frame),
                 is_only_item: near(-2).is(&["in"]) && near(-1).is(&["("]) && near(1).is(&[")"]),
-                is_ordered: is_ordered(&near, &frame),
+                is_ordered: orderings.include(position),
             }),
             _ if frame.clause == Clause::Case && token.text == "," => frame.clause = Clause::Set,
             _ if token.is(&["(", "["]) => {
-                let is_ordered = follows_ordering(&near)
-                    || near(-1).is(&["greatest", "least"])
-                    || near(-1).is(&["coalesce"]) && near(-2).is(ORDERINGS);
-                let inner =
-                    Frame { items: items(&near, frame.clause), is_ordered, clause: Clause::Other };
+                let inner = Frame { items: items(&near, frame.clause), clause: Clause::Other };
                 outer.push(std::mem::replace(&mut frame, inner));
             }
             _ if token.is(&[")", "]"]) => frame = outer.pop().unwrap_or(frame),
@@ -123,22 +119,27 @@ fn clause_after(word: &Token<'_>, clause: Clause) -> Clause {
 
 /// Whether a part of a PostgreSQL statement begins with an operator that orders its operands.
 pub fn starts_with_ordering(part: &str) -> bool {
-    let first = tokens(part, Syntax::Postgres).find(|it| !it.is(&["not"]));
-    first.is_some_and(|it| it.is(ORDERINGS) || it.is(&["between"]))
+    orderings::starts_with_ordering(plain_tokens(part, Syntax::Postgres).into_iter())
 }
 
-fn follows_ordering<'a>(near: &impl Fn(isize) -> Token<'a>) -> bool {
-    near(-1).is(ORDERINGS) || near(-1).is(&["between"])
-}
-
-/// Whether the current token is an entire operand of an ordering.
-fn is_ordered<'a>(near: &impl Fn(isize) -> Token<'a>, frame: &Frame) -> bool {
-    let (before, after) = (near(-1), near(1));
-    let is_upper_bound = before.is(&["and"]) && near(-3).is(&["between"]);
-    let is_lower_operand = after.is(ORDERINGS) || after.is(&["between"]);
-    (follows_ordering(near) || is_upper_bound) && after.kind != Kind::Operator
-        || is_lower_operand && (before.kind != Kind::Operator)
-        || frame.is_ordered && before.is(&["(", ","]) && after.is(&[",", ")"])
+/// Returns the tokens of a statement, with `OPERATOR(schema.>)` reduced to `>`.
+fn plain_tokens(statement: &str, syntax: Syntax) -> Vec<Token<'_>> {
+    let mut all: Vec<Token<'_>> = Vec::new();
+    for token in tokens(statement, syntax) {
+        all.push(token);
+        if let [.., operator, _] = all[..]
+            && operator.kind == Kind::Operator
+            && token.is(&[")"])
+            && let Some(start) = [4, 6]
+                .into_iter()
+                .filter_map(|length| all.len().checked_sub(length))
+                .find(|at| all[*at].is(&["operator"]) && all[at + 1].is(&["("]))
+        {
+            all.truncate(start);
+            all.push(operator);
+        }
+    }
+    all
 }
 
 /// Returns the usage of the items of the list that the current token opens.

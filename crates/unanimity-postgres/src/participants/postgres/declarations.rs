@@ -5,15 +5,15 @@
 //! integer division even for 2.0, and `day < $1` would ignore the time of a datetime. In such cases
 //! the value's own type is declared, as psycopg does. If the server rejects a declaration, as in
 //! `lower($1)` with an int, the inferred type stays, unless a number would be ordered as text.
-//! Invariants: a value that is written to a
-//! column or cast is never declared, so the server still rejects 2.5 for an integer column; the
-//! types for one row of values do not depend on the other rows.
+//! Invariants: a value that is written to a column or cast is otherwise never declared, so the
+//! server still rejects 2.5 for an integer column; the types for one row of values do not depend on
+//! the other rows.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio_postgres::error::{DbError, ErrorPosition, SqlState};
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{Kind, Type};
 use tokio_postgres::{Client, Error};
 
 use crate::model::value::Value;
@@ -59,9 +59,9 @@ impl<'a> Declarations<'a> {
         if !inferred.declared.is_empty() {
             return Ok(vec![Some(Arc::new(inferred.clone())); rows.len()]);
         }
-        let uses = uses_in_expressions(text);
+        let uses = Uses::of(text);
         let mut described = Vec::new();
-        for row in rows.iter().filter(|_| !uses.is_empty()) {
+        for row in rows.iter().filter(|_| !uses.free.is_empty() || !uses.fixed.is_empty()) {
             let key = (text, needs(&uses, inferred, row));
             if let Some(known) = self.0.get(&key) {
                 described.push(known.clone());
@@ -86,7 +86,7 @@ pub(super) async fn infer_or_declare(
     let description = match Description::fetch(client, text).await {
         Err(error) if is_inference_error(&error) => {
             let mut types = vec![UNSPECIFIED.clone(); values.len()];
-            for Placeholder { index, .. } in uses_in_expressions(text) {
+            for Placeholder { index, .. } in Uses::of(text).free {
                 if let Some(own) = values.get(index).and_then(own_type) {
                     types[index] = own;
                 }
@@ -114,11 +114,13 @@ pub(super) fn is_inference_error(error: &Error) -> bool {
 
 /// Whether a statement whose values are all numbers, booleans or NULL may need a declaration.
 pub(super) fn may_be_needed(text: &str, values: &[Value]) -> bool {
-    uses_in_expressions(text).iter().any(|placeholder| {
-        let own = values.get(placeholder.index).and_then(own_type);
-        let is_needed = |own: &Type, inferred| is_needed(own, inferred, placeholder.usage);
-        own.is_some_and(|own| is_needed(&own, &Type::TEXT) || is_needed(&own, &Type::INT4))
-    })
+    let uses = Uses::of(text);
+    !uses.fixed.is_empty()
+        || uses.free.iter().any(|placeholder| {
+            let own = values.get(placeholder.index).and_then(own_type);
+            let is_needed = |own: &Type, inferred| is_needed(own, inferred, placeholder.usage);
+            own.is_some_and(|own| is_needed(&own, &Type::TEXT) || is_needed(&own, &Type::INT4))
+        })
 }
 
 /// The types to declare for a statement that is not described. Without one, `document - $1` would
@@ -129,7 +131,7 @@ pub(super) fn may_be_needed(text: &str, values: &[Value]) -> bool {
 pub(super) fn guess(text: &str, values: &[Value]) -> Vec<Type> {
     let mut types = Vec::new();
     if values.iter().any(|it| own_type(it).is_some_and(|own| is_number(&own))) {
-        for Placeholder { index, span, usage, is_ordered, .. } in uses_in_expressions(text) {
+        for Placeholder { index, span, usage, is_ordered, .. } in Uses::of(text).free {
             let Some(own) = values.get(index).and_then(own_type) else { continue };
             let is_operand = usage == Usage::ColumnOperand
                 && text[..span.start].trim_end().ends_with(['-', '/']);
@@ -142,16 +144,40 @@ pub(super) fn guess(text: &str, values: &[Value]) -> Vec<Type> {
     types
 }
 
-/// Returns the placeholders that are not just written to a column, and whose parameter has no cast.
-fn uses_in_expressions(text: &str) -> Vec<Placeholder> {
-    let mut uses = placeholders(text, Syntax::Postgres);
-    let cast: HashSet<_> =
-        uses.iter().filter(|it| it.usage == Usage::Cast).map(|it| it.index).collect();
-    uses.retain(|it| it.usage != Usage::Converted && !cast.contains(&it.index));
-    uses
+/// The placeholders of a statement that may need a declaration.
+struct Uses {
+    /// They are not just written to a column, and their parameter has no cast.
+    free: Vec<Placeholder>,
+    /// The others whose order matters. They are declared only to keep a number from being text.
+    fixed: Vec<Placeholder>,
 }
 
-fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Need> {
+impl Uses {
+    fn of(text: &str) -> Self {
+        let all = placeholders(text, Syntax::Postgres);
+        let cast: HashSet<_> =
+            all.iter().filter(|it| it.usage == Usage::Cast).map(|it| it.index).collect();
+        let is_free = |it: &Placeholder| it.usage != Usage::Converted && !cast.contains(&it.index);
+        let (free, mut fixed): (Vec<_>, Vec<_>) = all.into_iter().partition(is_free);
+        fixed.retain(|it| it.is_ordered);
+        Self { free, fixed }
+    }
+}
+
+/// The type that keeps a number, or the numbers of a list, from being taken for the inferred text.
+fn instead_of_text(value: &Value, inferred: &Type) -> Option<Type> {
+    match (base(inferred).kind(), value.plain()) {
+        (Kind::Array(member), Value::List(items)) => {
+            let is_mistaken =
+                |it: &Value| instead_of_text(it, member).or_else(|| instead_of_text(it, inferred));
+            items.iter().find_map(is_mistaken).map(|_| Type::NUMERIC_ARRAY)
+        }
+        (Kind::Array(_), _) => instead_of_text(&value.numbers()?.ok()?, inferred),
+        _ => own_type(value).filter(|own| is_number(own) && is_text(base(inferred))),
+    }
+}
+
+fn needs(uses: &Uses, inferred: &Description, row: &[Value]) -> Vec<Need> {
     let is_any = |value: &Value| {
         matches!(value, Value::Null | Value::Int(_))
             || own_type(value) == Some(Type::DATE)
@@ -159,7 +185,7 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
     };
     let need = |value| if is_any(value) { Need::Any } else { Need::Inferred };
     let mut needs: Vec<_> = row.iter().take(inferred.parameters.len()).map(need).collect();
-    for Placeholder { index, usage, is_ordered, .. } in uses {
+    for Placeholder { index, usage, is_ordered, .. } in &uses.free {
         if let Some(need) = needs.get_mut(*index).filter(|it| !matches!(it, Need::Number(_)))
             && let Some(own) = own_type(&row[*index])
         {
@@ -167,11 +193,19 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
             // `guess` declares this too, and both must give the same result.
             let is_rounded = *inferred == Type::FLOAT4
                 && row[*index].as_int().is_some_and(|it| it.unsigned_abs() > REAL_EXACT_MAX);
-            if *is_ordered && is_number(&own) && (is_text(inferred) || is_rounded) {
+            if *is_ordered && is_rounded {
                 *need = Need::Number(own);
             } else if is_needed(&own, inferred, *usage) || is_mixed(&own, inferred, *usage) {
                 *need = Need::Own(own);
             }
+        }
+    }
+    for Placeholder { index, .. } in uses.free.iter().chain(&uses.fixed).filter(|it| it.is_ordered)
+    {
+        if let Some(need) = needs.get_mut(*index)
+            && let Some(own) = instead_of_text(&row[*index], &inferred.parameters[*index])
+        {
+            *need = Need::Number(own);
         }
     }
     needs
