@@ -13,7 +13,7 @@ use futures_util::future::{join_all, try_join_all};
 use crate::base::reply::{Reply, answer_of};
 use crate::consensus::Consensus;
 use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
-use crate::journal::{HistoryFilter, Journal, JournalError, StoredCoordination};
+use crate::journal::{HistoryFilter, Journal, JournalError, NoteList, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::WORKFLOWS_STORE;
 use crate::model::outcome::TransactionState;
@@ -22,6 +22,7 @@ use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::model::workflow::dispatcher::workflow_of;
 use crate::participants::{EndedCoordination, ParticipantError};
+use crate::protocol::retention_schedule::PIN_PREFIX;
 use crate::protocol::rewind::{NoteChange, Notes};
 
 use super::turn::Turn;
@@ -158,6 +159,16 @@ impl Round {
         let erased = found.iter().filter(|it| !is_empty(&it.request));
         let tombstones = erased.filter_map(|it| it.request.to_tombstone());
         self.record_all(tombstones.map(|it| (it, true)).collect()).await?;
+        // A stand-in can only be recorded after the removal. If this process dies in between, the
+        // store is never cleared, and only the tombstone can keep the id in use.
+        let replaced = found.iter().filter(|it| !is_empty(&it.request));
+        let replaced = replaced.filter(|it| self.stand_in(it).is_some());
+        let pins: Vec<_> =
+            replaced.filter_map(|it| Some(pin(&it.request.to_tombstone()?.id))).collect();
+        if !pins.is_empty() {
+            let put = pins.iter().map(|it| (it.clone(), "pinned".to_owned())).collect();
+            self.pins(NoteChange { put, delete: Vec::new() }).await?;
+        }
         let count = self.remove(&mut removal, &all, requests, Duration::ZERO).await?;
         let mut removed = Removed { count, kept: Vec::new(), reserved: Vec::new() };
         for some in found.chunks(PAGE) {
@@ -172,7 +183,14 @@ impl Round {
             removed.reserved.extend(empty.iter().map(|(it, _)| it.id.clone()));
             self.record_all(empty).await?;
         }
+        if !pins.is_empty() {
+            self.pins(NoteChange { put: Vec::new(), delete: pins }).await?;
+        }
         Ok(removed)
+    }
+
+    async fn pins(&self, change: NoteChange) -> Result<NoteList, JournalError> {
+        answer_of(|reply| self.journal.notes(change, PIN_PREFIX, reply)).await
     }
 
     /// The empty transaction that keeps an erased id in use, and whether the original committed.
@@ -275,6 +293,11 @@ impl Round {
     ) -> Result<Vec<&'a StoredCoordination>, JournalError> {
         let mut due: Vec<_> =
             found.iter().copied().filter(|it| had_ended(it, self.until)).collect();
+        if self.purpose != Purpose::Erasure && due.iter().any(|it| it.request.id.is_tombstone()) {
+            let pins = self.pins(NoteChange::default()).await?;
+            let pins: HashSet<_> = pins.into_iter().map(|(key, _)| key).collect();
+            due.retain(|it| !pins.contains(&pin(&it.request.id)));
+        }
         let root = |it: &StoredCoordination| it.request.root.clone().or(it.request.follows());
         let roots: BTreeSet<_> = due.iter().filter_map(|it| root(it)).collect();
         if !roots.is_empty() {
@@ -322,6 +345,10 @@ impl Round {
         }
         cleared
     }
+}
+
+fn pin(tombstone: &CoordinationId) -> String {
+    format!("{PIN_PREFIX}{tombstone}")
 }
 
 /// Whether a request has no content to erase, like those of [`Round::stand_in`].

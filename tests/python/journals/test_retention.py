@@ -6,6 +6,8 @@ import asyncio
 import json
 import os
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
@@ -474,3 +476,32 @@ async def test_an_id_stays_in_use_until_a_store_that_was_left_out_has_forgotten_
         await Internals(service).remove_finished(0)
         assert "remembered" in stores["right"].forgotten
         assert (await service.coordinate_transaction(again)).success
+
+
+ERASE_WITHOUT_STORES = """
+import asyncio, sys
+from unanimity import CoordinationService
+from unanimity._coordination.internals import Internals
+from unanimity._engine import Coordinator
+
+async def main():
+    async with CoordinationService({}, journal=sys.argv[1]) as eraser:
+        await Internals(eraser).call_engine(Coordinator.remove, ["remembered"])
+
+asyncio.run(main())
+"""
+
+
+async def test_an_id_stays_in_use_if_an_erasure_without_its_store_is_killed(tmp_path: Path) -> None:
+    journal, store = str(tmp_path / "journal.db"), Forgetful("right")
+    async with CoordinationService({"right": store}, journal=journal) as service:
+        await service.coordinate_transaction(request("remembered", "right"))
+    command = sys.executable, "-c", ERASE_WITHOUT_STORES, journal
+    environment = os.environ | {"UNANIMITY_CRASH_AT": "removal:removed"}
+    assert subprocess.run(command, env=environment, check=False).returncode < 0
+    async with CoordinationService({"right": store}, journal=journal) as service:
+        assert await service.describe("remembered") is None
+        await Internals(service).remove_finished(0)
+        assert store.forgotten.count("remembered") == 0
+        result = await service.coordinate_transaction(request("remembered", "right"))
+        assert result.code == "request.erased"

@@ -32,6 +32,8 @@ pub const UNSTATED_AGE_KEY: &str = "retention longer";
 pub const CLAIM_PREFIX: &str = "retention claim ";
 /// The start of the keys of [`clearing_note`].
 pub const CLEARING_PREFIX: &str = "known clearing ";
+/// Followed by the id of a tombstone, the key of a note that keeps that tombstone from expiring.
+pub const PIN_PREFIX: &str = "known erasure ";
 /// How long finished coordinations are kept by default.
 pub const DEFAULT_AGE: Duration = Duration::from_secs(30 * 86_400);
 

@@ -51,7 +51,7 @@ use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Command, Coordination, Replica};
-use crate::protocol::retention_schedule::{CLAIM_PREFIX, CLEARING_PREFIX};
+use crate::protocol::retention_schedule::{CLAIM_PREFIX, CLEARING_PREFIX, PIN_PREFIX};
 
 /// The schema version of this journal's state.
 const SCHEMA: u32 = 1;
@@ -445,7 +445,7 @@ impl Journal for ReplicatedJournal {
         prefix: &'static str,
         reply: JournalReply<super::NoteList>,
     ) {
-        if ![CLAIM_PREFIX, CLEARING_PREFIX].contains(&prefix) {
+        if ![CLAIM_PREFIX, CLEARING_PREFIX, PIN_PREFIX].contains(&prefix) {
             return reply.send(Ok(Vec::new()));
         }
         let log = Arc::clone(&self.inner.log);
