@@ -67,7 +67,7 @@ impl Entry {
 
     /// Whether this is a begin record that could execute a removed original again.
     pub(crate) fn may_repeat_removed(&self, core: &Core, record: &Record) -> bool {
-        // The parts of a run stay for as long as the run does.
+        // The parts of a run stay for as long as the run does, and cannot begin without it.
         matches!(record, Record::Begin { .. })
             && self.progress.standing() == Standing::Waiting
             && self.is_out_of_sight(core)

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 
 import psycopg
@@ -15,9 +15,16 @@ import pytest
 
 from ledger import Ledger, request
 from servers.journal_databases import journal_dsn
-from unanimity import CoordinationService, CoordinationType, OperationResult
+from servers.server_places import free_port
+from unanimity import (
+    CoordinationService,
+    CoordinationType,
+    OperationResult,
+    RaftConsensusService,
+    durable,
+)
 from unanimity._coordination.internals import Internals
-from unanimity._engine import Coordinator
+from unanimity._engine import INCARNATION_KEY, RUN_KEY, Coordinator
 from waiting import PATIENCE, until, wait_until_stopped
 
 KINDS = ["TWO_PHASE_COMMIT", "SAGA_ORCHESTRATION", "EVENTUAL_CONSISTENCY"]
@@ -235,6 +242,43 @@ async def test_an_erasure_does_not_take_a_new_request_for_one_that_it_has_kept(p
             await until(lambda: Internals(service).remove_finished(0))
             assert (await service.coordinate_transaction(change(KINDS[0], "new"))).success
             assert await resume(process) == "1 [] []"
+
+
+@pytest.mark.parametrize("place", ["file", "postgres", "cluster"])
+async def test_a_run_that_was_removed_begins_no_transaction(tmp_path, postgres, place):
+    @durable.transaction
+    async def pay(tx) -> None:
+        tx.add("left", "put", key="k", value=1)
+
+    @durable.workflow
+    async def order() -> None:
+        await pay()
+
+    async def is_removed():
+        await Internals(service).remove_finished(0)
+        return not await service.history()
+
+    async def send_late(marks):
+        """Submit what a process does that was frozen in `pay`."""
+        late = request("late", "left", metadata=marks)
+        return (await Internals(service).submit(late)).code
+
+    async with AsyncExitStack() as stack:
+        options = {"journal": journal_dsn(postgres) if place == "postgres" else tmp_path / "j.db"}
+        if place == "cluster":
+            name = f"127.0.0.1:{free_port()}"
+            node = RaftConsensusService(name, [name], 5_000, 100, data_dir=tmp_path / "node")
+            options = {"consensus_service": await stack.enter_async_context(node)}
+        service = CoordinationService({"left": Ledger("left")}, workflows=[order], **options)
+        await stack.enter_async_context(service)
+        await (await service.start_workflow(order, id="run")).result()
+        started = (await service.describe("run")).metadata["unanimity.workflow"]
+        marks = {RUN_KEY: "run", INCARNATION_KEY: started}
+        await until(is_removed)
+        assert await send_late(marks) == "journal.deposed"
+        # Another run takes the id.
+        await (await service.start_workflow(order, id="run")).result()
+        assert await send_late(marks) == "journal.deposed"
 
 
 if __name__ == "__main__":

@@ -4,8 +4,10 @@
 //! submission. A caller that repeats a request makes a new submission, with a new token.
 
 use crate::model::ids::InstanceId;
+use crate::model::notes::INCARNATION_KEY;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 
 /// A request as it was submitted to a journal.
 ///
@@ -40,15 +42,16 @@ pub enum BeginAdmission {
     Repeated,
     /// It rejects the record, because another submission has the id, or has been adopted.
     Exists,
-    /// It rejects the call of a workflow run, because the run has a newer owner.
+    /// It rejects the call of a workflow run, because the run has a newer owner, or was removed.
     Deposed,
 }
 
-/// Checks a begin against the coordination that has its id, and the epoch of the calling run.
+/// Checks a begin against the coordination that has its id, and against the one that has the id of
+/// the calling run.
 pub fn admit_begin(
     new: Submission<'_>,
     existing: Option<Submission<'_>>,
-    run_epoch: Option<u32>,
+    run: Option<Submission<'_>>,
 ) -> BeginAdmission {
     match existing {
         // Any process may begin a run for the pseudo-owner, so the requests must match too.
@@ -59,7 +62,17 @@ pub fn admit_begin(
             BeginAdmission::Repeated
         }
         Some(_) => BeginAdmission::Exists,
-        None if run_epoch.is_some_and(|epoch| epoch > new.epoch) => BeginAdmission::Deposed,
+        None if run.is_some_and(|it| it.epoch > new.epoch) => BeginAdmission::Deposed,
+        None if has_lost_its_run(new.request, run) => BeginAdmission::Deposed,
         None => BeginAdmission::Write,
     }
+}
+
+/// Whether the calling run was removed. Its successor's calls went with it, so this one could be a
+/// repeat that nothing recognizes.
+fn has_lost_its_run(call: &CoordinationRequest, run: Option<Submission<'_>>) -> bool {
+    let incarnation = call.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
+    incarnation.is_some()
+        && call.parent().is_some()
+        && incarnation != run.and_then(|it| it.request.incarnation())
 }

@@ -16,15 +16,15 @@ fn submission_of(it: &StoredCoordination) -> Submission<'_> {
 }
 
 /// Returns the response for a begin that must not be written, or `None` if it should be written.
-/// `stored` has its id, or else is its tombstone. `run_epoch` is the epoch of the calling run.
+/// `stored` has its id, or else is its tombstone. `run` has the id of the calling run.
 pub fn response_to_begin(
     append: &Append,
     stored: Option<&StoredCoordination>,
-    run_epoch: Option<u32>,
+    run: Option<&StoredCoordination>,
 ) -> Option<Answer> {
     let Record::Begin { request, owner, epoch, .. } = &append.record else { return None };
     let new = Submission { request, owner, epoch: *epoch, at: append.at };
-    match admit_begin(new, stored.map(submission_of), run_epoch) {
+    match admit_begin(new, stored.map(submission_of), run.map(submission_of)) {
         BeginAdmission::Write => None,
         BeginAdmission::Repeated => Some(Answer::Recorded),
         BeginAdmission::Exists => stored.map(|it| Answer::Exists(Box::new(it.clone()))),

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::archive::{Archive, Changes, Ended, RunKey};
 use super::command::{Answer, Coordination, StandingDecision};
 use super::events::Events;
-use super::{Position, Replica};
+use super::{Position, Replica, Rules};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
@@ -163,14 +163,19 @@ impl Ledger {
         made
     }
 
-    /// Whether the record begins a new call of a workflow run with an epoch lower than the run's.
-    pub(super) fn is_deposed_from_run(&self, id: &CoordinationId, record: &Record) -> bool {
+    /// Whether the record begins a new call of a workflow run that its process has lost.
+    pub(super) fn is_deposed_from_run(
+        &self,
+        id: &CoordinationId,
+        record: &Record,
+        rules: Rules,
+    ) -> bool {
         let Record::Begin { request, owner, epoch, .. } = record else { return false };
-        let Some(run) = request.parent().and_then(|run| self.coordination(&run)) else {
-            return false;
-        };
+        let run = request.parent().and_then(|run| self.coordination(&run));
+        let run = run.as_deref().map(submission_of);
         let new = Submission { request, owner, epoch: *epoch, at: Timestamp::default() };
-        admit_begin(new, None, Some(run.epoch)) == BeginAdmission::Deposed
+        (rules >= Rules::REMOVED_RUNS || run.is_some_and(|it| it.epoch > *epoch))
+            && admit_begin(new, None, run) == BeginAdmission::Deposed
             && self.coordination(id).is_none()
     }
 

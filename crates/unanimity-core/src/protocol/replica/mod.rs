@@ -184,7 +184,8 @@ impl Replica {
                 self.retire(point, instance, command, effects)
             }
             Command::Append { id, record, .. }
-                if self.rules >= Rules::SLEEP && self.ledger.is_deposed_from_run(id, record) =>
+                if self.rules >= Rules::SLEEP
+                    && self.ledger.is_deposed_from_run(id, record, self.rules) =>
             {
                 Answer::Deposed
             }

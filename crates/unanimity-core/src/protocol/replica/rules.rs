@@ -41,6 +41,8 @@ impl Rules {
     pub const RETENTION: Self = Self(10);
     /// Lock requests with one name exclude each other if their owners differ.
     pub const LOCK_OWNERS: Self = Self(10);
+    /// A workflow run that was removed cannot begin a call.
+    pub const REMOVED_RUNS: Self = Self(11);
     /// The latest version. It rises with the generation, so that no earlier one reads a backup.
     pub const LATEST: Self = Self(11);
 

@@ -63,8 +63,8 @@ pub(crate) fn validate(
             }
         }
         let run = request.parent().map(|run| find(connection, view, &run)).transpose()?;
-        let run_epoch = run.flatten().map(|run| run.epoch);
-        return match rules::response_to_begin(&pending.append, existing.as_deref(), run_epoch) {
+        let (existing, run) = (existing.as_deref(), run.flatten());
+        return match rules::response_to_begin(&pending.append, existing, run.as_deref()) {
             None => validate_events(connection, view, request, context),
             Some(answer) => Ok(Verdict::of_skipped(answer)),
         };

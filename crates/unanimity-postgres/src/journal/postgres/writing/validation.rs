@@ -215,8 +215,8 @@ impl<'a> Validator<'a> {
             ids.find_map(|id| all.clone().find(|it| it.request.id == id))
         });
         let run = request.parent();
-        let run_epoch = run.as_ref().and_then(|run| self.existing(run)).map(|run| run.epoch);
-        if let Some(answer) = rules::response_to_begin(append, stored, run_epoch) {
+        let caller = run.as_ref().and_then(|run| self.existing(run));
+        if let Some(answer) = rules::response_to_begin(append, stored, caller) {
             return answer;
         }
         if let Some(run) = run {
