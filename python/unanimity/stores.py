@@ -337,6 +337,8 @@ class SqlStore(ReadsRows, NativeStore):
     """The SQLAlchemy dialect names of the database."""
     _schemas: Sequence[str] = ()
     """The schemas that the store's address names."""
+    _creation_query: str | None = None
+    """Reads the `note` on the table of markers, and has no row if that table is missing."""
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
         """Return the object whose methods add this store's operations to a transaction.
@@ -589,6 +591,10 @@ class PostgresStore(SqlStore):
     _probe = NativeStore.list_prepared_transactions
     _kind = StoreKind("postgres", system="postgresql", has_server=True)
     _dialects = ("postgresql",)
+    _creation_query = (
+        "SELECT obj_description(oid, 'pg_class') AS note FROM pg_class "
+        "WHERE oid = to_regclass('unanimity_prepared')"
+    )
 
     def __init__(
         self,
@@ -675,6 +681,10 @@ class MySqlStore(SqlStore):
     _probe = NativeStore.list_prepared_transactions
     _kind = StoreKind("mysql", system="mysql", has_server=True)
     _dialects = ("mysql", "mariadb")
+    _creation_query = (
+        "SELECT TABLE_COMMENT AS note FROM information_schema.TABLES "
+        "WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'unanimity_prepared'"
+    )
 
     def __init__(
         self,

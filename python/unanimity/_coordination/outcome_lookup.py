@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.journal_address import shown_journal
 from .._base.log import warn_user
-from .._base.timeouts import delays
+from .._base.timeouts import delays, with_timeout
 from .._base.workflow_names import RUN_KEY
 from .._engine import Coordinator
 from .._exceptions import InvalidRequest, UnanimityError
@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 
 _STORES_KEY = "unanimity.stores"
 _AFTER_COMMIT_KEY = "unanimity.after_commit"
+_CREATION_NOTE = "created by unanimity at "
 
 _POLL_SECONDS = (0.02, 1.0)
+_CREATION_SECONDS = 2.0
 _OF_FAILED_STEPS = frozenset(
     ("transaction.aborted.step", "transaction.aborting", "saga.parked", "eventual.parked")
 )
@@ -77,21 +79,27 @@ async def check_repeat(
         message = f"the earlier request with this id could not be read: {error}"
         code = "request.journal_unavailable"
         return await _reject(service, coordination_id, [], code, message) if checks else None
-    if row is None or (row["owner"] == coordinator.identity()[1] and row["epoch"] == 1):
+    if row is None:
         return None
+    is_own = row["owner"] == coordinator.identity()[1] and row["epoch"] == 1
     journal = shown_journal(location) if service._is_journal_given else Path(location).absolute()
     identities = row["metadata"].get(_STORES_KEY, {})
-    for name in coordinator.other_stores(row["created_at"], identities) if checks else ():
-        if _has_changed(row, name) and not await _may_lose_data(service.stores[name]):
+    others = () if is_own else coordinator.other_stores(row["created_at"], identities)
+    for name, store in list(service.stores.items()) if checks else ():
+        if name in others:
+            is_other = _has_changed(row, name) and not await _may_lose_data(store)
+        else:
+            is_other = await _is_recreated(row, name, store)
+        if is_other:
             message = (
                 f"'{coordination_id}' has committed, according to the journal {journal}, but the "
-                f"store '{name}' has been recreated or replaced since, and lacks its changes. Do "
+                f"store '{name}' has been recreated or replaced since, and has no record of it. Do "
                 "not simply use a new id: that would repeat the work in the other stores. Correct "
                 "the store's path or address, or restore it; to start over, delete the journal too"
             )
             stores, code = row["participating_stores"], "request.store_recreated"
             return await _reject(service, coordination_id, stores, code, message)
-    if warns:
+    if warns and not is_own:
         service._has_reported_repeat = True
         warn_user(
             f"'{coordination_id}' got the result of an earlier request from the journal {journal}, "
@@ -127,6 +135,27 @@ def _has_changed(row: dict[str, Any], store: str) -> bool:
     return row["metadata"].get("unanimity.last_resource") == store or any(
         it.get("access") != "read" and it.get("type") != "check" for it in own
     )
+
+
+async def _is_recreated(row: dict[str, Any], name: str, store: Any) -> bool:
+    """Whether a SQL server says that it has lost the store's tables since a coordination ended.
+
+    The engine knows only the tables that it found at the start.
+    """
+    query, ended_at = getattr(type(store), "_creation_query", None), row["completed_at"]
+    # An operation with `after_commit` may be the first use of its store, after the end.
+    direct = row | {"metadata": row["metadata"] | {_AFTER_COMMIT_KEY: {}}}
+    if not (query and ended_at and _has_changed(direct, name)):
+        return False
+    try:
+        found = await with_timeout(store._fetch(query, (), lambda it, _: it), _CREATION_SECONDS)
+    except (UnanimityError, asyncio.TimeoutError):
+        # A repeat gets its result even while a store is unavailable.
+        return False
+    if not found:
+        return True
+    created_at = (found[0]["note"] or "").removeprefix(_CREATION_NOTE)
+    return created_at.isdecimal() and int(created_at) > int(ended_at)
 
 
 async def _may_lose_data(store: Any) -> bool:

@@ -2,11 +2,13 @@
 
 import asyncio
 import shutil
+from functools import partial
 
 import pytest
 
 from servers.journal_databases import journal_dsn
 from servers.redis_server import RedisServer
+from servers.sql_databases import Database
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -15,7 +17,16 @@ from unanimity import (
     Participant,
     Permanent,
 )
-from unanimity.stores import FileStore, MemoryStore, QdrantStore, RedisStore, SqliteStore
+from unanimity._coordination import outcome_lookup
+from unanimity.stores import (
+    FileStore,
+    MemoryStore,
+    MySqlStore,
+    PostgresStore,
+    QdrantStore,
+    RedisStore,
+    SqliteStore,
+)
 from user_code.dict_store import DictStore
 from waiting import PATIENCE, until
 
@@ -99,6 +110,38 @@ async def test_a_repeat_fails_if_it_ran_while_the_name_stood_for_another_store(
     assert await submit(tmp_path, make(other), operation, kind)
     assert (await submit(tmp_path, make(own), operation, kind)).code == "request.store_recreated"
     assert await submit(tmp_path, make(other), operation, kind)
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mysql"])
+async def test_a_repeat_fails_if_its_database_is_recreated_under_the_service(
+    tmp_path, kind, request, monkeypatch
+):
+    async def load():
+        operations = [{**CREATE, "statement": "INSERT INTO t VALUES (1)"}]
+        work = CoordinationRequest("load", TWO_PHASE, ["data"], operations)
+        return (await service.coordinate_transaction(work)).code
+
+    async def has_ended():
+        return (await service.describe("load")).completed_at
+
+    monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
+    database = Database(kind, request)
+    database.sql("CREATE TABLE t (n int)")
+    make = partial(PostgresStore if kind == "postgres" else MySqlStore, database.address)
+    async with service_with(tmp_path, make()) as service:
+        assert await load() is None
+        await until(has_ended)
+        assert await load() is None
+        if kind == "postgres":
+            database.sql("DROP SCHEMA public CASCADE")
+            database.sql("CREATE SCHEMA public")
+        else:
+            [found] = database.sql("SELECT DATABASE() AS name")
+            database.sql(f"DROP DATABASE {found['name']}")
+            database.sql(f"CREATE DATABASE {found['name']}")
+        assert await load() == "request.store_recreated"
+        async with CoordinationService({"data": make()}, journal="memory:"):
+            assert await load() == "request.store_recreated"
 
 
 async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):
