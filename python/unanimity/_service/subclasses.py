@@ -7,6 +7,7 @@ other names. Invariant: attributes are stored and found as in any Python class.
 
 from __future__ import annotations
 
+import sys
 from asyncio import AbstractEventLoop, Future
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -36,8 +37,6 @@ _PLAIN_STATE: dict[str, Any] = {
     "_has_reported_repeat": bool,
     "_given_stores": type(None),
 }
-# No request can run if one of these has a foreign value.
-_LIFECYCLE = ("_started", "_shutdown", "_coordinator")
 # The parameters that follow `stores` in the original constructor.
 _OF_INTERFACE = ("consensus_service", "lock_manager", "event_bus", "metrics_collector")
 # The class that `from_config` is creating, and the arguments for its base class.
@@ -98,7 +97,7 @@ def check_class(kind: type) -> None:
 
 
 def check_constructed(service: Any, own: dict[str, Any]) -> None:
-    """Warn of collisions in a subclass's instance, which had `own` before the base constructor."""
+    """Reject collisions in a subclass's instance, which had `own` before the base constructor."""
     kind, state = type(service), vars(service)
     of_service = {it for it in state if it not in own or state[it] is not own[it]}
     for base in filter(is_built_in, kind.__mro__):
@@ -106,26 +105,33 @@ def check_constructed(service: Any, own: dict[str, Any]) -> None:
     of_service -= _MIRRORED.keys()
     private = frozenset(it for it in of_service if it.startswith("_") and not it.startswith("__"))
     declared = {name for it in kind.__mro__ if not is_built_in(it) for name in vars(it)}
-    for name in sorted(private & (declared | own.keys())):
-        warn_user(_collision(kind, name))
+    if collisions := private & (declared | own.keys()):
+        raise InvalidUse(_collision(kind, min(collisions)))
     state["_private_state_names"] = private
 
 
 def check_assignment(service: Any, name: str, value: object) -> None:
-    """Report an attribute of a subclass that replaces a method or the state of the service."""
+    """Reject a subclass's attribute that replaces state, and warn if it hides a method."""
     kind = type(service)
     if is_built_in(kind):
         return
     if name not in vars(service).get("_private_state_names", ()):
-        collides = _hides_member(kind, name, value)
-    elif name in _PLAIN_STATE:
+        if _hides_member(kind, name, value):
+            warn_user(_collision(kind, name))
+        return
+    if name in _PLAIN_STATE:
         collides = not isinstance(value, _PLAIN_STATE[name])
     else:
         collides = not (_is_part(value) and _is_part(getattr(service, name, None)))
-    if collides and name in _LIFECYCLE:
+    if collides and not _is_assigned_by_package():
         raise InvalidUse(_collision(kind, name))
-    if collides:
-        warn_user(_collision(kind, name))
+
+
+def _is_assigned_by_package() -> bool:
+    frame = sys._getframe(2)
+    while frame.f_back and frame.f_code.co_name == "__setattr__":
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__")).startswith("unanimity.")
 
 
 def construct(kind: Any, stores: object, arguments: dict[str, Any]) -> Any:

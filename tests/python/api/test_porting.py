@@ -404,9 +404,11 @@ def test_a_function_that_hides_a_private_method_is_reported(place):
     assert "_ready" in texts[0]
 
 
-def test_a_subclass_cannot_replace_the_state_of_the_start():
-    with pytest.raises(InvalidUse, match="_started"):
-        subclass_with("after", "_started", False)({})
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("name", ["_started", "_attempts", "_pid"])
+def test_a_subclass_cannot_share_a_name_with_the_state_of_the_service(place, name):
+    with pytest.raises(InvalidUse, match=name):
+        subclass_with(place, name, ["own"])({})
 
 
 async def test_a_subclass_can_still_give_the_service_its_alerting():
