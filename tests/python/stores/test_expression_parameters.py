@@ -205,6 +205,13 @@ async def test_postgres_orders_no_number_as_text_in_a_larger_expression(route, r
         "label > ? AND length(low) < $1::int",
         "label > (WITH p AS (SELECT ? AS v) SELECT v FROM p)",
         "EXISTS (SELECT FROM (VALUES (?)) v(x) WHERE label OPERATOR(pg_catalog.>) x)",
+        "EXISTS (SELECT FROM (VALUES (low, ?)) v(w, x) WHERE label = x OR label > v.x)",
+        "EXISTS (SELECT FROM (VALUES (low), (?)) AS v (x) WHERE x > label)",
+        "EXISTS (SELECT FROM (VALUES (?)) v WHERE label = column1 OR label > column1)",
+        "EXISTS (SELECT FROM (SELECT ? x) v WHERE label = x OR label > x)",
+        "EXISTS (WITH p(w, x) AS (SELECT 1, ?) SELECT FROM p WHERE label = x OR label > x)",
+        "EXISTS (WITH p AS (SELECT ? AS x), q AS (SELECT p.x AS y FROM p WHERE label = x) "
+        'SELECT FROM q ORDER BY "y")',
     ]
     of_lists = ["label > ANY(?)", "label > ALL(?)", "ARRAY[label] > ?"]
     cases = [*((it, 30) for it in rejected), *itertools.product(of_lists, [[30], (None, 2.5)])]
@@ -220,6 +227,7 @@ async def test_postgres_orders_no_number_as_text_in_a_larger_expression(route, r
         "label < ? || 'x'",
         "length(low) < ? AND label = $1::text",
         "EXISTS (SELECT FROM (VALUES (?)) v(x) WHERE label = x AND label > low)",
+        "EXISTS (SELECT FROM (VALUES (?, low)) v(x, y) WHERE label = x AND label > y)",
     ]
     async with database.served() as served:
         for condition, value in cases:

@@ -1,8 +1,10 @@
 //! Follows the value of a placeholder to its consumer, to tell whether its order matters.
 //!
 //! A value passes unchanged through parentheses, rows, arrays, subqueries, `CASE`, `COALESCE` and
-//! `NULLIF`. Any other function, operator or cast makes a new value of it. It is not followed
-//! through the name of a column, as in `WITH`.
+//! `NULLIF`. Any other function, operator or cast makes a new value of it. If it becomes a column
+//! of a subquery, it is taken for every column with that name.
+
+use std::collections::HashSet;
 
 use crate::model::sql::{Kind, Token};
 
@@ -26,6 +28,8 @@ struct Place {
     is_in_order_by: bool,
     /// It follows `BETWEEN`, no later than its `AND`.
     is_in_between: bool,
+    /// The number of earlier items in its list.
+    item: usize,
 }
 
 /// The structure of a statement.
@@ -34,6 +38,8 @@ pub(super) struct Orderings<'t, 'a> {
     places: Vec<Place>,
     /// For each opening bracket, the position of the closing one.
     closers: Vec<usize>,
+    /// The names of the columns whose order matters, if the statement has a subquery.
+    columns: HashSet<String>,
 }
 
 impl<'t, 'a> Orderings<'t, 'a> {
@@ -50,9 +56,52 @@ impl<'t, 'a> Orderings<'t, 'a> {
                 place.is_in_between = token.is(&["between"]);
             } else if token.is(&["order", "on", "returning"]) {
                 place.is_in_order_by = token.is(&["order"]);
+            } else if token.is(&[",", "select"]) {
+                place.item = if token.is(&[","]) { place.item + 1 } else { 0 };
             }
         }
-        Self { tokens, places, closers }
+        let mut made = Self { tokens, places, closers, columns: HashSet::new() };
+        // Each round follows the columns through one more subquery.
+        while (0..tokens.len()).any(|at| made.opens_query(at)) {
+            let ordered = (0..tokens.len()).filter(|at| made.is_name(*at) && made.include(*at));
+            let columns: HashSet<_> = ordered.map(|at| made.name(at)).collect();
+            if columns.len() == made.columns.len() {
+                break;
+            }
+            made.columns = columns;
+        }
+        made
+    }
+
+    fn opens_query(&self, at: usize) -> bool {
+        self.tokens[at].is(&["("]) && self.token(Some(at + 1)).is(&["select", "values", "with"])
+    }
+
+    /// Whether a token can be the name of a column.
+    fn is_name(&self, at: usize) -> bool {
+        let token = self.token(Some(at));
+        matches!(token.kind, Kind::Word | Kind::QuotedName)
+            && !token.is(&["case", "end", "from"])
+            && !self.token(Some(at + 1)).is(&["(", "."])
+    }
+
+    fn name(&self, at: usize) -> String {
+        self.tokens[at].text.trim_matches('"').to_lowercase()
+    }
+
+    /// Whether the order of a subquery's column matters. Its expression ends at `last`.
+    fn is_ordered_column(&self, (opener, last): (usize, usize), column: usize) -> bool {
+        let after_as = |at: usize| at + usize::from(self.token(Some(at)).is(&["as"]));
+        let is_ordered = |at| self.is_name(at) && self.columns.contains(&self.name(at));
+        // The list of columns follows the alias, or precedes `AS` in `WITH`.
+        let before = &self.tokens[..opener];
+        let before = before.iter().rposition(|it| !it.is(&["as", "materialized", "not"]));
+        let closer = before.filter(|at| at + 1 < opener && self.tokens[*at].is(&[")"]));
+        let list = closer.and_then(|at| self.places[at].opener);
+        let list = list.unwrap_or_else(|| after_as(self.closers[opener] + 1) + 1);
+        is_ordered(after_as(last + 1))
+            || self.token(Some(list)).is(&["("]) && is_ordered(list + 1 + 2 * column)
+            || self.columns.contains(&format!("column{}", column + 1))
     }
 
     fn token(&self, at: Option<usize>) -> Token<'a> {
@@ -61,7 +110,10 @@ impl<'t, 'a> Orderings<'t, 'a> {
 
     /// Whether the order of the value at this position matters.
     pub(super) fn include(&self, position: usize) -> bool {
-        let (mut first, mut last) = (position, position);
+        let (mut first, mut last, mut in_row) = (position, position, 0);
+        while first >= 2 && self.tokens[first - 1].is(&["."]) {
+            first -= 2;
+        }
         loop {
             if self.token(Some(last + 1)).is(&["collate"]) {
                 last += 2;
@@ -84,6 +136,12 @@ impl<'t, 'a> Orderings<'t, 'a> {
             let Some(opener) = place.opener.filter(|_| !place.is_in_order_by) else {
                 return place.is_in_order_by;
             };
+            let is_row = self.token(Some(opener + 1)).is(&["values"]);
+            let column = if is_row { in_row } else { place.item };
+            if self.opens_query(opener) && self.is_ordered_column((opener, last), column) {
+                return true;
+            }
+            in_row = place.item;
             let name = self.token(opener.checked_sub(1));
             let is_call = self.tokens[opener].is(&["("])
                 && matches!(name.kind, Kind::Word | Kind::QuotedName)
