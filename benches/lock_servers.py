@@ -103,7 +103,8 @@ class DatabaseAndEnsemble:
 
     def prepared_anew(self) -> list[str]:
         """Create a database, and return the arguments that tell a case where both are."""
-        return [*self._database.prepared_anew(), *self._ensemble.prepared_anew()[:2]]
+        *address, _, process = self._ensemble.prepared_anew()
+        return [*self._database.prepared_anew(), *address, "--lock-server", process]
 
     def check(self) -> None:
         """Do nothing: the case itself checks that no update was lost."""

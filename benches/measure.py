@@ -11,7 +11,9 @@ import argparse
 import asyncio
 import itertools
 import json
+import os
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +37,10 @@ class Case:
     postmaster: int | None
     journal: str = "file"
     """The kind of journal, for cases that support several: "file", "postgres" or "cluster"."""
+    lock_server: int | None = None
+    """The process id of a second server."""
+    has_threads: bool = False
+    """Whether to divide the CPU time among the threads."""
 
 
 Subject = Callable[[Case], Awaitable[Row]]
@@ -63,6 +69,8 @@ def arguments(subjects: list[str]) -> Case:
     parser.add_argument("--database", action="append", default=[])
     parser.add_argument("--postmaster", type=int)
     parser.add_argument("--journal", choices=("file", "postgres", "cluster"), default="file")
+    parser.add_argument("--lock-server", type=int)
+    parser.add_argument("--threads", action="store_true")
     given = parser.parse_args()
     return Case(
         given.subject,
@@ -74,6 +82,8 @@ def arguments(subjects: list[str]) -> Case:
         tuple(given.database),
         given.postmaster,
         given.journal,
+        given.lock_server,
+        given.threads,
     )
 
 
@@ -84,6 +94,7 @@ async def run_callers(case: Case, operation: Operation, helpers: Sequence[int] =
     """
     numbers = itertools.count()
     await _callers(case.callers, case.warm_up, operation, numbers)
+    threads = _thread_counters(case, helpers)
     # Our own time is read last, because reading that of others takes milliseconds.
     server_cpu = server_cpu_seconds(case.postmaster)
     cpu = sum(map(server_cpu_seconds, helpers)) + time.process_time()
@@ -101,7 +112,22 @@ async def run_callers(case: Case, operation: Operation, helpers: Sequence[int] =
     if case.postmaster is not None:
         used = server_cpu_seconds(case.postmaster) - server_cpu
         row["server_cpu_us"] = used * 1e6 / len(latencies)
+    if case.has_threads:
+        since = _thread_counters(case, helpers) - threads
+        row["threads"] = {name: count / len(latencies) for name, count in since.items()}
     return row
+
+
+def _thread_counters(case: Case, helpers: Sequence[int]) -> Counter[str]:
+    """Read the microseconds and the turns of this process's threads, and of other processes."""
+    counters = Counter[str]()
+    groups = [(None, os.getpid()), *(("other nodes", it) for it in helpers)]
+    groups += [("server", case.postmaster or 0), ("lock server", case.lock_server or 0)]
+    for group, process in groups if case.has_threads else ():
+        for name, nanoseconds, turns in threads_of(process, children=group is not None):
+            counters[f"{group or name}: us"] += nanoseconds // 1000
+            counters[f"{group or name}: turns"] += turns
+    return counters
 
 
 async def _callers(

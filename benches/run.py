@@ -33,6 +33,7 @@ from published import PUBLISHED
 from report import screen_table
 from restate_server import RestateServer
 from server import DistantServer, NoServer, Server
+from threads import thread_table
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "target" / "bench" / "results.jsonl"
@@ -70,7 +71,10 @@ def main() -> None:
                 _write(results, {"batch": batch, **row})
                 rows.append(row)
                 failed += "failed" in row
-            print(screen_table(workload, rows), flush=True)
+            figures = [{key: it[key] for key in it if key != "threads"} for it in rows]
+            print(screen_table(workload, figures), flush=True)
+            if given.threads:
+                print(thread_table(rows), flush=True)
     print(f"written to {RESULTS.relative_to(ROOT)}")
     raise SystemExit(1 if failed else 0)
 
@@ -84,6 +88,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="length of a run (2; page: 1; quick: 0.2)")
     parser.add_argument("--count", type=int, help="how many, where a workload has a number")
     parser.add_argument("--quick", action="store_true", help="only see that everything runs")
+    parser.add_argument("--threads", action="store_true", help="show where the CPU time goes")
     parser.add_argument("--folder", type=Path, help="where journals are written (target/bench)")
     given = parser.parse_args()
     if unknown := set(given.workloads) - set(names):
@@ -182,6 +187,7 @@ def _run(
     command += ["--callers", str(callers), "--seconds", str(given.seconds)]
     command += ["--warm-up", str(warm_up), "--folder", str(folder)]
     command += ["--count", str(_count(workload, given)), "--journal", workload.journal]
+    command += ["--threads"] if given.threads else []
     try:
         if server is not None:
             command += server.prepared_anew()
