@@ -11,6 +11,8 @@ import pytest
 
 from crash import half_committed
 from crash.half_committed import NOTHING_LAZY, Store, request
+from faulty.wire_counts import PostgresReader, counted
+from operating.cli_process import run
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
@@ -19,8 +21,16 @@ from unanimity import (
     LockTimeout,
     RaftConsensusService,
     TransactionState,
+    sync,
 )
-from waiting import PATIENCE, until
+from waiting import PATIENCE, eventually, until
+
+REJECT_DECISIONS = """
+CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
+CREATE TRIGGER reject BEFORE UPDATE ON coordination_transactions
+    FOR EACH ROW WHEN (NEW.decision IS NOT NULL) EXECUTE FUNCTION reject()"""
+OTHER_SESSIONS = """SELECT FROM pg_stat_activity WHERE datname = current_database()
+    AND pid <> pg_backend_pid() AND backend_type = 'client backend'"""
 
 
 def row_of(journal, id="t"):
@@ -44,7 +54,14 @@ def killed(postgres, tmp_path):
     """A journal whose process has died between the commits of two stores."""
     journal, own = journal_dsn(postgres), address()
     command = [sys.executable, half_committed.__file__, journal, tmp_path, own]
-    assert subprocess.run(command, timeout=PATIENCE, check=False).returncode == -signal.SIGKILL
+    # The trigger needs the tables.
+    with sync.CoordinationService({}, journal=journal):
+        pass
+    with psycopg.connect(journal, autocommit=True) as connection:
+        connection.execute(REJECT_DECISIONS)
+        assert subprocess.run(command, timeout=PATIENCE, check=False).returncode == -signal.SIGKILL
+        eventually(lambda: not connection.execute(OTHER_SESSIONS).fetchall())
+        connection.execute("DROP FUNCTION reject CASCADE")
     stores = {name: Store(name, tmp_path) for name in "ab"}
     assert [it.state("t") for it in stores.values()] == ["committed", "prepared"]
     assert row_of(journal) == ("prepared", None)
@@ -108,17 +125,28 @@ async def test_others_neither_abort_nor_read_half_of_it(postgres, node, tmp_path
         assert await states() == ["committed"] * 2
 
 
-async def test_another_service_reports_the_commit_that_the_caller_has_seen(
-    postgres, node, tmp_path
-):
-    journal, stores = journal_dsn(postgres), {name: Store(name, tmp_path) for name in "ab"}
-    # The decision record takes longer than the query.
-    config = {"performance": {"batch_timeout_ms": 20}}
-    async with (
-        CoordinationService(stores, node, journal=journal, config=config) as owner,
-        CoordinationService({}, node, journal=journal) as other,
-    ):
-        assert (await owner.coordinate_transaction(request("t"))).success
-        assert (await other.get_coordination_status("t")).success
-        assert (await owner.coordinate_transaction(request("u"))).success
-        assert (await other.describe("u")).decision == "COMMIT"
+@pytest.mark.parametrize("query", ["get_coordination_status", "describe"])
+async def test_a_query_waits_for_the_decision_that_follows_the_votes(killed, postgres, query):
+    """The caller of the transaction may already know that decision."""
+
+    def update(columns):
+        with psycopg.connect(journal) as connection:
+            connection.execute(f"UPDATE coordination_transactions SET {columns}")
+
+    journal, _, _ = killed
+    # The votes stay recent, however slow this test is.
+    update("updated_at = now() + interval '1 hour'")
+    with counted(postgres.port, PostgresReader) as (port, proxy):
+        dsn = journal.replace(f":{postgres.port}/", f":{port}/") + "?sslmode=disable"
+        async with CoordinationService({}, journal=dsn) as other:
+            assert await getattr(other, query)("unknown") is None
+            proxy.responds.clear()
+            try:
+                before = proxy.counts
+                found = asyncio.ensure_future(getattr(other, query)("t"))
+                await until(lambda: proxy.counts != before, "the query")
+                update("state = 'committing', decision = 'COMMIT'")
+            finally:
+                proxy.responds.set()
+            state = (await found).state if query == "describe" else (await found).final_state
+    assert state is TransactionState.COMMITTING

@@ -19,7 +19,7 @@ from unanimity import (
     RaftConsensusService,
 )
 
-# A lazy record is written only with one that somebody waits for.
+# No timer then writes a lazy record, but a periodic query still does.
 NOTHING_LAZY = {"performance": {"batch_timeout_ms": 60_000}}
 
 
