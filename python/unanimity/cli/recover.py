@@ -60,7 +60,9 @@ def recover_verb(arguments: Namespace) -> int:
     left = find_missing_stores(still_open, stores)
     # Coordinations that are still open although all their stores were given.
     unfinished = {
-        one.coordination_id: reasons.get(one.coordination_id) or one.error_message or ""
+        one.coordination_id: reasons.get(one.coordination_id)
+        or one.error_message
+        or (future_of(one) if one._has_only_votes else "")
         for one in still_open
         if not set(one.participating_stores) - stores.keys()
     }

@@ -13,6 +13,7 @@ from crash import half_committed
 from crash.half_committed import NOTHING_LAZY, Store, request
 from faulty.wire_counts import PostgresReader, counted
 from operating.cli_process import run
+from operating.console_client import Outline, console
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
 from unanimity import (
@@ -23,6 +24,7 @@ from unanimity import (
     TransactionState,
     sync,
 )
+from unanimity._operate.console.pages.locks import _why_held
 from waiting import PATIENCE, eventually, until
 
 REJECT_DECISIONS = """
@@ -150,3 +152,37 @@ async def test_a_query_waits_for_the_decision_that_follows_the_votes(killed, pos
                 proxy.responds.set()
             state = (await found).state if query == "describe" else (await found).final_state
     assert state is TransactionState.COMMITTING
+
+
+def test_the_commands_do_not_predict_a_rollback(killed, tmp_path):
+    journal, _, _ = killed
+    module = "from crash.half_committed import Store\nall = {it: Store(it, '.') for it in 'ab'}"
+    (tmp_path / "own.py").write_text(module)
+    recover = ("recover", "--stores", "own:all")
+    for command in (("stuck",), (*recover, "--dry-run"), recover):
+        said = " ".join(run(*command, "--journal", journal, cwd=tmp_path).stdout.split())
+        assert "only a service that reaches the cluster can finish it" in said, command
+        assert "rolled back" not in said and "unanimity recover" not in said, command
+
+
+def test_the_console_offers_no_abort(killed):
+    with console(killed[0]) as ask:
+        page = Outline(ask("/coordination", id="t")).text
+    assert "prepared" in page and "Undoes the changes" not in page
+
+
+async def test_stuck_reports_no_timeout_that_has_not_expired(killed, tmp_path):
+    async def is_adopted():
+        return (await service.describe("t")).epoch > 1
+
+    journal, stores, _ = killed
+    with psycopg.connect(journal) as connection:
+        connection.execute("UPDATE coordination_transactions SET timeout_us = 86400 * 1e6")
+    peers = [address(name) for name in "xyz"]
+    node = RaftConsensusService("x", peers, 200, 20, data_dir=tmp_path / "minority")
+    async with node, CoordinationService(stores, node, journal=journal) as service:
+        await until(is_adopted)
+        assert "voted to commit" in _why_held(await service.describe("t"))
+        stuck = await asyncio.to_thread(run, "stuck", "--after", "0", "--journal", journal)
+        await service.resolve("t", "commit", "the cluster is lost")
+    assert "in doubt" in stuck.stdout and "expired" not in stuck.stdout

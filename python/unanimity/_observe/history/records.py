@@ -228,6 +228,16 @@ class CoordinationRecord(Drawn):
         return list(self.__dict__.get("_rejecting", ()))
 
     @property
+    def _has_only_votes(self) -> bool:
+        """Whether all stores have voted to commit, and the decision is unknown."""
+        return (
+            self.coordination_type is CoordinationType.TWO_PHASE_COMMIT
+            and self.state is TransactionState.PREPARED
+            # The journal lists no stores before the end. A last resource does not vote.
+            and all(it.vote in ("COMMIT", "READ_ONLY") for it in self.stores)
+        )
+
+    @property
     def _lock_wait(self) -> timedelta:
         """How long a finished request waited for its locks."""
         if not self.has_begun and self.failure and self.failure.kind == "lock_timeout":

@@ -615,7 +615,7 @@ def _classify(
     if driver is None:
         is_offered = record.owner == NOBODY
         why = "no process owns it" if is_offered else f"its process {record.owner} is dead"
-        step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
+        step = f"{_how_to_take_over(record)}: {future_of(record)}"
         return stuck("orphaned", why, step, f"no process is running with the stores {stores}")
     if is_run:
         # A run may legitimately wait for a timer, a message or its steps.
@@ -677,8 +677,8 @@ def _classify(
     # A live process aborts an undecided coordination on timeout, so this one may be decided.
     is_in_doubt = is_late and record.coordination_type is CoordinationType.TWO_PHASE_COMMIT
     if is_in_doubt or record.state is TransactionState.PREPARED:
-        passed = f"its timeout of {record.timeout_seconds:g} s has expired"
-        why = f"{passed}, and it is unknown whether a decision was recorded"
+        passed = f"its timeout of {record.timeout_seconds:g} s has expired, and " if is_late else ""
+        why = f"{passed}it is unknown whether a decision was recorded"
         step = (
             f"the service retries automatically; run `{command('doctor')}` to check the journal "
             "or the cluster"
@@ -694,8 +694,11 @@ def _classify(
     return stuck("waiting", why, step, f"the stores {stores} are making no progress")
 
 
-def _how_to_take_over(stores: Collection[str]) -> str:
+def _how_to_take_over(record: CoordinationRecord) -> str:
     """Explain how to take over a coordination: with a service, or with `recover`."""
+    stores = record.participating_stores
+    if record._has_only_votes:
+        return f"start a service with its stores ({', '.join(stores)})"
     workflows = workflows_in(stores)
     if workflows:
         return f"start a service with its workflows ({', '.join(workflows)})"
@@ -710,6 +713,11 @@ def future_of(record: CoordinationRecord) -> str:
     """Describe what will happen to a coordination when it is taken over."""
     if record.decision is not None:
         return "it will be finished"
+    if record._has_only_votes:
+        return (
+            "only a service that reaches the cluster can finish it, and commits it unless the "
+            "cluster has decided to abort"
+        )
     if record.coordination_type is CoordinationType.TWO_PHASE_COMMIT:
         return (
             "it will be rolled back, unless its last resource or a cluster has already committed it"

@@ -325,7 +325,7 @@ def for_record(record: CoordinationRecord, source: Deployment) -> list[Markup]:
         return [action("Done manually", explanation, "resolve", id=id, outcome="abort")]
     if record.completed_at is None and record.state is TransactionState.FAILED:
         return _resolutions(record, source)
-    if record.completed_at is not None or record.decision is not None:
+    if record.completed_at is not None or record.decision is not None or record._has_only_votes:
         return []
     if record.coordination_type is CoordinationType.EVENTUAL_CONSISTENCY:
         return []

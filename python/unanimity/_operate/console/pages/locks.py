@@ -144,7 +144,9 @@ class BlockingHolder:
 
 
 def _why_held(record: CoordinationRecord) -> str | None:
-    """Say what a decided coordination is waiting for, since it has no button."""
+    """Say what a coordination without a button is waiting for."""
+    if record._has_only_votes:
+        return "All stores have voted to commit. It keeps its locks until the decision is applied."
     if record.decision is None or record.state is TransactionState.FAILED:
         return None
     silent = ", ".join(it.store for it in record.stores if not it.acknowledged_at) or "its stores"
