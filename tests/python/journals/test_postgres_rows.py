@@ -2,13 +2,15 @@
 
 import asyncio
 from collections import Counter
+from contextlib import AsyncExitStack
 
 import psycopg
 import pytest
 
 from faulty.commit_counts import counting_server, on_server
 from servers.journal_databases import journal_dsn
-from unanimity import CoordinationRequest, CoordinationType, Permanent
+from servers.server_places import free_ports
+from unanimity import CoordinationRequest, CoordinationType, Permanent, RaftConsensusService
 from user_code.five_types import TYPES, World
 from waiting import until
 
@@ -65,6 +67,35 @@ async def test_a_transaction_writes_each_of_its_operations_once(database):
     expected = {"INSERT transactions": 1, "UPDATE transactions": 2, "INSERT operations": 2}
     expected |= {"INSERT records": 1, "DELETE records": 1}
     assert changes() == {change: SERIES * count for change, count in expected.items()}
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+async def test_a_transaction_changes_seven_rows_in_three_commits(database, tmp_path, has_cluster):
+    """The last commit has the end. If another transaction follows, it shares that one's first."""
+
+    async def cost_of(id):
+        connection.execute("DELETE FROM changes")
+        assert (await world.send(id)).success
+        await until(lambda: is_finished(id))
+        return connection.execute(query).fetchone()
+
+    async def is_finished(id):
+        """The lookup flushes the lazy records."""
+        return (await world.service.describe(id)).completed_at
+
+    dsn, connection = database
+    query = "SELECT count(*), count(DISTINCT xmin::text) FROM changes"
+    async with AsyncExitStack() as stack:
+        settings = {"journal": dsn}
+        if has_cluster:
+            node = RaftConsensusService("x", [f"x=127.0.0.1:{free_ports(1)[0]}"], data_dir=tmp_path)
+            settings["consensus_service"] = await stack.enter_async_context(node)
+        world = await stack.enter_async_context(World("2pc", [settings]))
+        await world.start(batch_timeout_ms=NEVER)
+        count_changes(connection)
+        costs = [await cost_of(f"r{number}") for number in range(SERIES)]
+    # A periodic query can flush a lazy decision before its end.
+    assert min(costs) == (7, 3), costs
 
 
 @pytest.mark.parametrize("kind", TYPES)

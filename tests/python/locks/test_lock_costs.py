@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from faulty.wire_counts import Counts, PostgresReader, ZooKeeperReader, counted
+from faulty.wire_counts import Counts, PostgresReader, ZooKeeperNodeReader, ZooKeeperReader, counted
 from servers.journal_databases import journal_database
 from servers.lock_backends import fresh, lock_ensemble
 from servers.server_places import free_ports
@@ -45,7 +45,7 @@ def deployment(request, postgres):
         return f"{dsn}?sslmode=disable", counter
 
     @asynccontextmanager
-    async def deploy(manager, stores=None, **options):
+    async def deploy(manager, stores=None, reader=ZooKeeperReader, **options):
         async with AsyncExitStack() as stack:
             database = journal_database(postgres)
             journal, journal_counter = counted_dsn(stack, database)
@@ -54,7 +54,7 @@ def deployment(request, postgres):
                 locks = PostgresLockManager(address, session_timeout_ms=60_000)
             else:
                 server = int(lock_ensemble(request).partition(":")[2])
-                port, lock_counter = stack.enter_context(counted(server, ZooKeeperReader))
+                port, lock_counter = stack.enter_context(counted(server, reader))
                 locks = ZooKeeperLockManager(f"127.0.0.1:{port}", f"/test/{fresh()}", 60_000)
             await stack.enter_async_context(locks)
             stores = stores or {name: MemoryStore() for name in STORES}
@@ -184,6 +184,28 @@ async def test_concurrent_transactions_share_their_requests_to_zookeeper(deploym
         costs = [await burst() for _ in range(5)]
     # On its own, each would send four. One that is slow enough to be named sends its release.
     assert min(costs) < 1.5 * count, costs
+
+
+async def test_new_keys_cost_zookeeper_one_write_to_lock_and_one_to_release(deployment):
+    async def on_new_keys():
+        await commit(it.service, [fresh(), fresh()])
+
+    async with deployment("zookeeper", reader=ZooKeeperNodeReader) as it:
+        await on_new_keys()
+        [cost] = await cost_of(on_new_keys, it.server, times=20, pick=min)
+    assert 1 <= cost.statements <= 2
+
+
+async def test_a_hot_key_changes_hands_without_a_new_node(deployment):
+    async def burst():
+        await asyncio.gather(*(commit(it.service, ["hot"]) for _ in range(count)))
+
+    count = 32
+    async with deployment("zookeeper", reader=ZooKeeperNodeReader) as it:
+        await commit(it.service, ["first"])
+        [cost] = await cost_of(burst, it.server, times=5, pick=min)
+    # Without kept locks, each would need two. So does one that is slow enough to be named.
+    assert cost.statements < count
 
 
 @pytest.mark.parametrize("manager", MANAGERS)

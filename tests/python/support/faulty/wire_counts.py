@@ -128,9 +128,20 @@ class ZooKeeperReader:
     def read(self, data: bytes) -> Iterator[tuple[int, int]]:
         self._data += data
         while len(self._data) >= (end := int.from_bytes(self._data[:4], "big") + 4):
-            self._data = self._data[end:]
-            yield int(self._has_begun), 0
+            kind, self._data = int.from_bytes(self._data[8:12], "big"), self._data[end:]
+            yield int(self._has_begun and self._is_counted(kind)), 0
             self._has_begun = True
+
+    def _is_counted(self, kind: int) -> bool:
+        return True
+
+
+class ZooKeeperNodeReader(ZooKeeperReader):
+    """Counts only the requests that create or delete nodes. A `multi` is one of them."""
+
+    def _is_counted(self, kind: int) -> bool:
+        # create, delete, multi, create2, createContainer, createTTL
+        return kind in (1, 2, 14, 15, 19, 21)
 
 
 class Counter:
