@@ -162,7 +162,7 @@ async fn list_commits(this: &Weak<Core>) -> Option<Vec<Listed>> {
     let mut open = listed.ok()?.ok()?;
     open.retain(|stored| match stored.decision {
         Some(decision) => decision == Decision::Commit,
-        None => has_consensus || stored.request.last_resource().is_some(),
+        None => has_consensus || stored.is_prepared() || stored.request.last_resource().is_some(),
     });
     let mut others: Vec<InstanceId> = open.iter().map(|it| it.owner.clone()).collect();
     others.retain(|owner| owner != journal.instance());

@@ -186,3 +186,9 @@ async def test_stuck_reports_no_timeout_that_has_not_expired(killed, tmp_path):
         stuck = await asyncio.to_thread(run, "stuck", "--after", "0", "--journal", journal)
         await service.resolve("t", "commit", "the cluster is lost")
     assert "in doubt" in stuck.stdout and "expired" not in stuck.stdout
+
+
+async def test_a_service_without_a_node_warns_that_its_store_is_behind(killed, caplog):
+    journal, stores, _ = killed
+    async with CoordinationService({"b": stores["b"]}, journal=journal):
+        await until(lambda: "store 'b' is behind" in caplog.text, "the warning")

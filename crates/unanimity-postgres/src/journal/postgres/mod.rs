@@ -406,11 +406,11 @@ impl Journal for PostgresJournal {
         self.query(reply, async |it, inner| writing::rewind::advance_counters(it, inner).await);
     }
 
-    /// Always false, because a process on any machine may open the journal at any time.
     fn records_votes(&self) -> bool {
         true
     }
 
+    /// Always false, because a process on any machine may open the journal at any time.
     fn is_alone(&self) -> bool {
         false
     }
