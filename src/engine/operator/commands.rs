@@ -477,7 +477,9 @@ impl Core {
     fn decide_abort(&self, stored: &StoredCoordination, reason: &str, reply: EngineReply<bool>) {
         let Some(record) = operator::abort_next_to_owner(stored, reason) else {
             use CoordinationType::{SagaOrchestration, TwoPhaseCommit};
-            let is_open = stored.decision.is_none() && stored.completed_at.is_none();
+            // After the votes, the owner would also respond that it is too late.
+            let is_open =
+                stored.decision.is_none() && stored.completed_at.is_none() && !stored.is_prepared();
             if is_open && matches!(stored.request.kind, TwoPhaseCommit | SagaOrchestration) {
                 let command = (Order::Abort, Some(reason.to_owned()));
                 return self.pass_to_owner(stored.request.id.clone(), command, reply);

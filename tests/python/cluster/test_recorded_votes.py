@@ -192,3 +192,8 @@ async def test_a_service_without_a_node_warns_that_its_store_is_behind(killed, c
     journal, stores, _ = killed
     async with CoordinationService({"b": stores["b"]}, journal=journal):
         await until(lambda: "store 'b' is behind" in caplog.text, "the warning")
+
+
+async def test_an_abort_is_too_late_even_if_no_process_owns_it(killed):
+    async with CoordinationService({}, journal=killed[0]) as other:
+        assert not await other.abort_coordination("t", "too late")
