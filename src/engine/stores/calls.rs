@@ -203,7 +203,9 @@ impl EngineState {
         }
         let Some(entry) = self.table.get_mut(key) else { return };
         let request = entry.machine.request();
-        let adopted = (entry.locks.is_resumed && core.asks_stores(request))
+        // After recorded votes, a marker shows no loss, and its absence allows no abort.
+        let may_ask = entry.locks.is_resumed && !entry.machine.has_inherited_votes();
+        let adopted = (may_ask && core.asks_stores(request))
             .then(|| (Arc::clone(request), entry.begin_time()));
         // Without a decision elsewhere, a store may have a commit that the journal has lost.
         let conclude = move |core: &Core, status| {

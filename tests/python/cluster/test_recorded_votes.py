@@ -21,6 +21,7 @@ from unanimity import (
     InvalidRequest,
     LockTimeout,
     RaftConsensusService,
+    SqliteStore,
     TransactionState,
     sync,
 )
@@ -51,11 +52,8 @@ async def node(tmp_path):
         yield it
 
 
-@pytest.fixture
-def killed(postgres, tmp_path):
-    """A journal whose process has died between the commits of two stores."""
-    journal, own = journal_dsn(postgres), address()
-    command = [sys.executable, half_committed.__file__, journal, tmp_path, own]
+def die_between_commits(journal, *arguments):
+    command = [sys.executable, half_committed.__file__, journal, *arguments]
     # The trigger needs the tables.
     with sync.CoordinationService({}, journal=journal):
         pass
@@ -64,6 +62,13 @@ def killed(postgres, tmp_path):
         assert subprocess.run(command, timeout=PATIENCE, check=False).returncode == -signal.SIGKILL
         eventually(lambda: not connection.execute(OTHER_SESSIONS).fetchall())
         connection.execute("DROP FUNCTION reject CASCADE")
+
+
+@pytest.fixture
+def killed(postgres, tmp_path):
+    """A journal whose process has died between the commits of two stores."""
+    journal, own = journal_dsn(postgres), address()
+    die_between_commits(journal, tmp_path, own)
     stores = {name: Store(name, tmp_path) for name in "ab"}
     assert [it.state("t") for it in stores.values()] == ["committed", "prepared"]
     assert row_of(journal) == ("prepared", None)
@@ -197,3 +202,15 @@ async def test_a_service_without_a_node_warns_that_its_store_is_behind(killed, c
 async def test_an_abort_is_too_late_even_if_no_process_owns_it(killed):
     async with CoordinationService({}, journal=killed[0]) as other:
         assert not await other.abort_coordination("t", "too late")
+
+
+async def test_a_marker_without_a_decision_is_no_loss_of_the_journal(postgres, tmp_path):
+    journal, file = journal_dsn(postgres), tmp_path / "a.db"
+    await asyncio.to_thread(die_between_commits, journal, tmp_path, address(), file)
+    stores = {"a": SqliteStore(file), "b": Store("b", tmp_path)}
+    node = RaftConsensusService("x", [address()], data_dir=tmp_path / "emptied")
+    async with node, CoordinationService(stores, node, journal=journal) as service:
+        assert (await service.wait_for("t")).final_state is TransactionState.COMMITTED
+        assert (await node.get_consensus_status("t"))["decision"] == "COMMIT"
+        reconciled = await asyncio.to_thread(run, "reconcile", "--journal", journal)
+    assert reconciled.returncode == 0, reconciled.stdout

@@ -213,6 +213,12 @@ pub trait Machine: fmt::Debug + Send {
         None
     }
 
+    /// Whether an earlier owner has recorded the votes, and so may have committed without a
+    /// decision record.
+    fn has_inherited_votes(&self) -> bool {
+        false
+    }
+
     /// The stores that have voted read-only so far.
     fn read_only_stores(&self) -> Vec<StoreName> {
         Vec::new()

@@ -1,12 +1,15 @@
 """Commits a transaction in one store, and dies before the other store or the decision record.
 
-Arguments: the journal, a folder for the stores and the node, and the node's address.
+Arguments: the journal, a folder for the stores and the node, the node's address, and optionally a
+SQLite file for the store that commits.
 """
 
 import asyncio
 import os
 import signal
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 
 from unanimity import (
@@ -17,6 +20,7 @@ from unanimity import (
     CoordinationType,
     PrepareResult,
     RaftConsensusService,
+    SqliteStore,
 )
 
 # No timer then writes a lazy record, but a periodic query still does.
@@ -56,16 +60,25 @@ def request(id):
     return CoordinationRequest(id, CoordinationType.TWO_PHASE_COMMIT, ["a", "b"], operations)
 
 
-async def main(journal, folder, address):
+async def main(journal, folder, address, file=None):
+    def has_committed():
+        if not file:
+            return stores["a"].state("t") == "committed"
+        with closing(sqlite3.connect(file, timeout=60)) as connection:
+            return connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'made'").fetchone()
+
     async def die():
-        while stores["a"].state("t") != "committed":
+        while not has_committed():
             await asyncio.sleep(0)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    stores = {"a": Store("a", folder), "b": Store("b", folder, die)}
+    stores = {"a": SqliteStore(file) if file else Store("a", folder), "b": Store("b", folder, die)}
+    sent = request("t")
+    if file:
+        sent.operations[0] = {"store": "a", "type": "execute", "statement": "CREATE TABLE made (a)"}
     node = RaftConsensusService("x", [address], data_dir=Path(folder, "x"))
     async with node, CoordinationService(stores, node, journal=journal, config=NOTHING_LAZY) as it:
-        await it.coordinate_transaction(request("t"))
+        await it.coordinate_transaction(sent)
 
 
 if __name__ == "__main__":

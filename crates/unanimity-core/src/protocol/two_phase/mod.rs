@@ -1146,6 +1146,10 @@ impl Machine for TwoPhase {
         self.last.map(|participant| (participant, self.prepare_until))
     }
 
+    fn has_inherited_votes(&self) -> bool {
+        self.votes == Votes::Inherited
+    }
+
     fn read_only_stores(&self) -> Vec<StoreName> {
         let read_only = self.participants.iter().filter(|it| it.is_read_only());
         read_only.map(|it| it.store.clone()).collect()
