@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
+from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weakref import WeakValueDictionary
 
@@ -130,6 +132,12 @@ def _check_connections(least: int, most: int) -> None:
             "max_connections must be at least 1, and min_connections must be between 0 and "
             f"max_connections, got min_connections={least} and max_connections={most}"
         )
+
+
+def _time_in(note: str | None) -> int:
+    """Parse a store's note of when it was created. Those of early releases have none."""
+    time = (note or "").removeprefix("created by unanimity at ").strip()
+    return int(time) if time.isdecimal() else 0
 
 
 def _path(value: str | os.PathLike[str], what: str) -> str:
@@ -337,8 +345,12 @@ class SqlStore(ReadsRows, NativeStore):
     """The SQLAlchemy dialect names of the database."""
     _schemas: Sequence[str] = ()
     """The schemas that the store's address names."""
-    _creation_query: str | None = None
-    """Reads the `note` on the table of markers, and has no row if that table is missing."""
+    _creation_query: str
+    """Reads the `note` of when the store's tables were created, and has no row without them."""
+
+    async def _read_creation(self) -> float:
+        found = await self._fetch(self._creation_query, (), lambda rows, _: rows)
+        return _time_in(found[0]["note"]) if found else inf
 
     def operations_for(self, add: AddOperation) -> SqlOperations:
         """Return the object whose methods add this store's operations to a transaction.
@@ -499,6 +511,15 @@ class FileStore(NativeStore):
         """
         return pages_of(keys_of_folder(self._path, prefix))
 
+    async def _read_creation(self) -> float:
+        def read(folder: Path) -> float:
+            try:
+                return _time_in((folder / "created").read_text())
+            except FileNotFoundError:
+                return 0 if folder.exists() else inf
+
+        return await asyncio.to_thread(read, Path(self._path, ".unanimity"))
+
 
 class SqliteStore(SqlStore):
     """An SQL store backed by a SQLite file. Statements use `?` placeholders.
@@ -534,6 +555,7 @@ class SqliteStore(SqlStore):
 
     _kind = StoreKind("sqlite", system="sqlite")
     _dialects = ("sqlite",)
+    _creation_query = "SELECT max(value) AS note FROM unanimity_settings WHERE name = 'created_at'"
 
     def __init__(
         self,
@@ -556,6 +578,15 @@ class SqliteStore(SqlStore):
         )
         super().__init__(native, name)
         self.last_resource = last_resource
+
+    async def _read_creation(self) -> float:
+        try:
+            return await super()._read_creation()
+        except StoreError as error:
+            # The engine never opens the new file, which would get the old write-ahead log.
+            if "was removed or replaced" in str(error):
+                return inf
+            raise
 
 
 class PostgresStore(SqlStore):
@@ -779,7 +810,7 @@ class RedisStore(NativeStore):
             raise ConfigError(f"prefix must be a str, got {prefix!r}")
         if not isinstance(may_lose_data, bool):
             raise ConfigError(f"may_lose_data must be True or False, got {may_lose_data!r}")
-        self._prefix = prefix
+        self._prefix, self._accepts_loss = prefix, may_lose_data
         native = self._create_native(
             name,
             url=checked_text(url, "url"),
@@ -818,7 +849,7 @@ class RedisStore(NativeStore):
         return self._prefix
 
     async def _may_lose_data(self) -> bool:
-        return not (await self.durability()).is_durable
+        return self._accepts_loss or not (await self.durability()).is_durable
 
     async def durability(self) -> RedisDurability:
         """Report whether a crash of the Redis server can lose writes that it has acknowledged.

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
+from time import time_ns
 from typing import TYPE_CHECKING, Any
 
 from .._base.journal_address import shown_journal
@@ -29,7 +31,6 @@ if TYPE_CHECKING:
 
 _STORES_KEY = "unanimity.stores"
 _AFTER_COMMIT_KEY = "unanimity.after_commit"
-_CREATION_NOTE = "created by unanimity at "
 
 _POLL_SECONDS = (0.02, 1.0)
 _CREATION_SECONDS = 2.0
@@ -85,20 +86,23 @@ async def check_repeat(
     journal = shown_journal(location) if service._is_journal_given else Path(location).absolute()
     identities = row["metadata"].get(_STORES_KEY, {})
     others = () if is_own else coordinator.other_stores(row["created_at"], identities)
-    for name, store in list(service.stores.items()) if checks else ():
-        if name in others:
-            is_other = _has_changed(row, name) and not await _may_lose_data(store)
-        else:
-            is_other = await _is_recreated(row, name, store)
-        if is_other:
+    stores = {name: it for name, it in service.stores.items() if checks and _has_changed(row, name)}
+
+    async def is_other(name: str, store: Any) -> bool:
+        is_new = name in others or await _is_recreated(row, name, store)
+        return is_new and not await _may_lose_data(store)
+
+    answers = await asyncio.gather(*starmap(is_other, stores.items()))
+    for name, lacks_changes in zip(stores, answers, strict=True):
+        if lacks_changes:
             message = (
                 f"'{coordination_id}' has committed, according to the journal {journal}, but the "
                 f"store '{name}' has been recreated or replaced since, and has no record of it. Do "
                 "not simply use a new id: that would repeat the work in the other stores. Correct "
                 "the store's path or address, or restore it; to start over, delete the journal too"
             )
-            stores, code = row["participating_stores"], "request.store_recreated"
-            return await _reject(service, coordination_id, stores, code, message)
+            names, code = row["participating_stores"], "request.store_recreated"
+            return await _reject(service, coordination_id, names, code, message)
     if warns and not is_own:
         service._has_reported_repeat = True
         warn_user(
@@ -138,24 +142,26 @@ def _has_changed(row: dict[str, Any], store: str) -> bool:
 
 
 async def _is_recreated(row: dict[str, Any], name: str, store: Any) -> bool:
-    """Whether a SQL server says that it has lost the store's tables since a coordination ended.
+    """Whether a store has been deleted or replaced since a coordination ended.
 
-    The engine knows only the tables that it found at the start.
+    The engine knows only what it found at the start. A store's `_read_creation` returns when its
+    current data began, in microseconds. That is infinite if it has none, and 0 if it is unknown.
     """
-    query, ended_at = getattr(type(store), "_creation_query", None), row["completed_at"]
     # An operation with `after_commit` may be the first use of its store, after the end.
     direct = row | {"metadata": row["metadata"] | {_AFTER_COMMIT_KEY: {}}}
-    if not (query and ended_at and _has_changed(direct, name)):
+    if not (hasattr(type(store), "_read_creation") and _has_changed(direct, name)):
         return False
+    if not (ended_at := row["completed_at"]):
+        if row["coordination_type"] != "two_phase_commit":
+            return False
+        # Its end is recorded lazily, and its stores have voted already.
+        ended_at = max(row["updated_at"], time_ns() // 1000)
     try:
-        found = await with_timeout(store._fetch(query, (), lambda it, _: it), _CREATION_SECONDS)
-    except (UnanimityError, asyncio.TimeoutError):
-        # A repeat gets its result even while a store is unavailable.
+        created_at: float = await with_timeout(store._read_creation(), _CREATION_SECONDS)
+    except Exception:
+        # A repeat gets its result even while a store is unavailable, whatever its driver raises.
         return False
-    if not found:
-        return True
-    created_at = (found[0]["note"] or "").removeprefix(_CREATION_NOTE)
-    return created_at.isdecimal() and int(created_at) > int(ended_at)
+    return created_at > ended_at
 
 
 async def _may_lose_data(store: Any) -> bool:

@@ -144,6 +144,58 @@ async def test_a_repeat_fails_if_its_database_is_recreated_under_the_service(
             assert await load() == "request.store_recreated"
 
 
+@pytest.mark.parametrize("kind", [TWO_PHASE, SAGA])
+@pytest.mark.parametrize("name", STORES)
+async def test_a_repeat_fails_if_its_files_are_deleted_under_the_service(
+    tmp_path, folders, name, kind, monkeypatch
+):
+    async def load():
+        work = CoordinationRequest("load", kind, ["data"], [{**operation, "compensation": None}])
+        return (await service.coordinate_transaction(work)).code
+
+    async def has_ended():
+        return (await service.describe("load")).completed_at
+
+    monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
+    (make, operation), (own, other) = STORES[name], folders
+    async with service_with(tmp_path, make(own)) as service:
+        assert await load() is None
+        await until(has_ended)
+        assert await load() is None
+        away = own.rename(tmp_path / "away")
+        assert await load() == "request.store_recreated"
+        assert await submit(tmp_path / "b", make(other), operation, kind)
+        other.rename(own)
+        assert await load() == "request.store_recreated"
+        shutil.rmtree(own)
+        away.rename(own)
+        assert await load() is None
+
+
+async def test_a_repeat_fails_if_its_staging_area_is_dropped_under_the_service(
+    tmp_path, request, monkeypatch
+):
+    async def load(id):
+        work = CoordinationRequest(id, TWO_PHASE, ["data"], [PUT])
+        result = await service.coordinate_transaction(work)
+        await until(partial(has_ended, id))
+        return result.code
+
+    async def has_ended(id):
+        return (await service.describe(id)).completed_at
+
+    monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
+    database = Database("postgres", request)
+    async with service_with(tmp_path, DictStore(database.address)) as service:
+        assert [await load("old"), await load("old")] == [None, None]
+        [found] = database.sql("SELECT schemaname FROM pg_tables WHERE tablename = 'fences'")
+        database.sql(f'DROP SCHEMA "{found["schemaname"]}" CASCADE')
+        assert await load("old") == "request.store_recreated"
+        async with CoordinationService({"data": DictStore(database.address)}, journal="memory:"):
+            codes = [await load(it) for it in ("old", "new", "new")]
+        assert codes == ["request.store_recreated", None, None]
+
+
 async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):
     async def work(tx):
         tx.on("data").put("k", "tea")
@@ -169,6 +221,13 @@ async def test_a_store_that_may_lose_its_data_or_was_only_read_is_exempt(tmp_pat
     for folder in folders:
         assert await submit(tmp_path, FileStore(folder / "files"), check)
         assert await submit(folders[0], MemoryStore(), PUT)
+
+
+async def test_a_redis_store_that_accepts_a_loss_is_exempt_on_a_durable_server(tmp_path, redis):
+    for _ in range(2):
+        store = RedisStore(redis.fresh_url(), may_lose_data=True)
+        assert (await store.durability()).is_durable
+        assert await submit(tmp_path, store, PUT)
 
 
 @pytest.fixture

@@ -423,6 +423,10 @@ class Staging(ABC):
             found = self._all(select, _NUMBER)
         return int(found[0][0])
 
+    def is_other_than(self, number: int) -> bool:
+        """Whether the area that had this number has been deleted or replaced."""
+        return self.number() != number
+
     def identity_for(self, transaction_id: str | None) -> int | None:
         """Return the identity to which a prepared transaction, or else new work, is bound."""
         select = "SELECT token FROM fences WHERE resource IN (?, ?) ORDER BY length(resource) DESC"

@@ -14,6 +14,7 @@ import os
 from abc import abstractmethod
 from collections.abc import Callable
 from contextvars import copy_context
+from time import time_ns
 from typing import Any, TypeVar
 
 from ..._base.journal_address import refuse_address
@@ -108,6 +109,10 @@ class StagedDuties(IStorageStore):
     _changes_are_separate = False
     """Whether each change can be applied independently, and needs only its own key's lock."""
 
+    # The number that the staging area had when a service started, and when it was missed.
+    _area_number: int | None = None
+    _area_lost_at: int | None = None
+
     def __init__(self, staging: Staging, name: str) -> None:
         self.store_name = name
         self._staging = staging
@@ -150,7 +155,16 @@ class StagedDuties(IStorageStore):
             # The service starts all the same, and the calls of the store report the error.
             _LOG.debug("store '%s' could not read its staging area: %r", self.store_name, error)
             return None
+        self._area_number, self._area_lost_at = number, None
         return f"{number} {self._location()}"
+
+    async def _read_creation(self) -> float:
+        number = self._area_number
+        if number is None or not await in_thread(self._staging.is_other_than, number):
+            return 0
+        # An area has no time of creation. Whatever ends from now on is taken to use the new one.
+        self._area_lost_at = self._area_lost_at or time_ns() // 1000
+        return self._area_lost_at
 
     def _discard_begun(self, changes: list[Change]) -> None:
         """Remove what `_changes` has written to the store."""

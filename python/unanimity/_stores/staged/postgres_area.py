@@ -148,6 +148,11 @@ class PostgresStaging(Staging):
                 session.end("COMMIT")
             self._has_tables = True
 
+    def is_other_than(self, number: int) -> bool:
+        """Whether the area that had this number has been deleted or replaced."""
+        [(is_gone,)] = self._all("SELECT to_regclass('fences') IS NULL")
+        return is_gone or super().is_other_than(number)
+
     def _check_version(self, connection: Any) -> None:
         version = int(connection.execute(_SELECT_VERSION).fetchone()[0] or 1)
         if version > _VERSION:

@@ -8,6 +8,7 @@ import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from pathlib import Path
 from typing import Any
 
 from ..._base.contexts import contextmanager
@@ -94,6 +95,15 @@ class FileStaging(_SqliteStaging):
             with holding_lock(file, _LOCK_SECONDS, f"working on {transaction_id}"):
                 yield
 
+    def is_other_than(self, number: int) -> bool:
+        """Whether the area that had this number has been deleted or replaced."""
+        try:
+            # An open connection would still read the deleted file.
+            is_open = os.path.samestat(self._file, Path(self._path).stat())
+        except FileNotFoundError:
+            return True
+        return not is_open or super().is_other_than(number)
+
     def _open(self) -> sqlite3.Connection:
         make_private_file(self._path)
         try:
@@ -103,6 +113,7 @@ class FileStaging(_SqliteStaging):
                 connection.execute("PRAGMA journal_mode = WAL")
                 connection.execute("PRAGMA synchronous = FULL")
                 connection.executescript(_TABLES)
+                self._file = Path(self._path).stat()
                 on_failure.pop_all()
         except sqlite3.Error as error:
             raise StoreError(
