@@ -198,6 +198,32 @@ async def test_a_step_that_never_succeeded_stays_failed_once_it_is_compensated(m
         assert [it.what[:3] for it in timeline if " completed" in it.what] == ["t:0"]
 
 
+@pytest.mark.parametrize("is_cancelled", [True, False])
+async def test_a_step_is_not_shown_as_completed_if_an_abort_cancels_it(make_service, is_cancelled):
+    mail, is_running = Participant("mail"), asyncio.Event()
+
+    async def wait(request):
+        is_running.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            if is_cancelled:
+                raise
+
+    mail.operation("wait")(wait).compensation(lambda request: None)
+    async with make_service({"mail": mail}) as service:
+        sent = asyncio.create_task(
+            service.coordinate_transaction(travel_saga("t", ("mail", "wait")))
+        )
+        await is_running.wait()
+        assert await service.abort_coordination("t", "enough")
+        await sent
+        await service.wait_for("t")
+        timeline = (await service.describe("t")).timeline()
+    assert timeline.lanes.lanes[-1].spans[0].phase == ("fail" if is_cancelled else "execute")
+    assert ("t:0 completed" in [it.what for it in timeline]) != is_cancelled
+
+
 async def test_stuck_blames_the_store_of_the_failing_step(tmp_path):
     stores, blamed = {name: travel_store(name) for name in ("seats", "mail")}, {}
     config = {"timeouts": {"drain_seconds": 0}}

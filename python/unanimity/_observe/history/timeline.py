@@ -135,6 +135,9 @@ def _has_failed(step: StepRecord, record: CoordinationRecord) -> bool:
     """Whether a step has not succeeded. Its state no longer tells once its compensation starts."""
     if step.compensation_started_at is None:
         return step.state == "failed"
+    # No attempt follows one that an abort has cancelled, and that one has no traceback.
+    if "raised AbandonedStep: " in (step.note or ""):
+        return True
     # The failure of a parked step is that of its compensation.
     is_blamed = record.failure is not None and record.failure.operation_id == step.operation_id
     return (is_blamed and bool(step.note) and step.state != "parked") or any(
