@@ -15,6 +15,7 @@ use crate::engine::drive::EngineState;
 use crate::engine::recovery::reports::Collector;
 use crate::engine::table::Entry;
 use crate::journal::{Append, JournalError};
+use crate::model::notes::RESTORE_KEY;
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -55,7 +56,11 @@ impl Core {
             self.identities_of(request)
         };
         let recorded = self.recorded_operations(request).map(|it| request.with_operations(it));
-        let request = recorded.map_or_else(|| Arc::clone(request), Arc::new);
+        let mut request = recorded.map_or_else(|| Arc::clone(request), Arc::new);
+        if request.parent().is_some() {
+            // The journal may have lost the calling run too, and must not take it for removed.
+            Arc::make_mut(&mut request).set_note(RESTORE_KEY, Some(self.clock.now().0.into()));
+        }
         let owner = self.ports.journal.instance().clone();
         let begin = Record::Begin { request, owner, epoch, locks: Vec::new(), stores };
         let mut records =

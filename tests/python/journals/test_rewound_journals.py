@@ -536,6 +536,45 @@ async def test_a_copy_in_postgres_that_keeps_no_markers_raises_no_alarm(site, sh
             assert await service.stuck() == []
 
 
+@durable.transaction
+async def move(tx):
+    tx.on("shop").put("payment", "paid")
+    tx.add("late", "put", key="key", value=1)
+
+
+@durable.workflow
+async def moving():
+    await move()
+
+
+@pytest.mark.parametrize("shop", ["files"], indirect=True)
+async def test_a_commit_finishes_after_a_failover_has_lost_its_run(site, shop):
+    primary, standby, late = PostgresCluster(), PostgresCluster(), Late("late")
+    standby.follow(primary)
+    hosts = f"127.0.0.1:{primary.port},127.0.0.1:{standby.port}"
+    site.journal = f"postgresql://postgres@{hosts}/postgres"
+    late.commit_answer = ConnectionError("down")
+    stores = {"shop": shop.store(), "late": late}
+    with primary, standby:
+        async with site.service(stores, workflows=[moving]) as service:
+            await shop.pay(service, "replicated")
+            ((position,),) = primary.query("postgres", "SELECT pg_current_wal_lsn()")
+            arrived = f"SELECT pg_last_wal_replay_lsn() >= '{position}'"
+            await until(lambda: standby.query("postgres", arrived) == [["t"]])
+            standby.query("postgres", "ALTER SYSTEM SET primary_conninfo = ''")
+            standby.query("postgres", "SELECT pg_reload_conf()")
+            senders = "SELECT count(*) FROM pg_stat_replication"
+            await until(lambda: primary.query("postgres", senders) == [["0"]])
+            await service.start_workflow(moving, id="run")
+            await until(lambda: stores["shop"].get("payment"))
+            await asyncio.to_thread(primary.kill)
+            await asyncio.to_thread(standby.query, "postgres", "SELECT pg_promote()")
+            noted = "SELECT count(*) FROM journal_meta WHERE starts_with(key, 'rewind unfinished')"
+            await until(lambda: standby.query("postgres", noted) != [["0"]])
+            late.commit_answer = None
+            await until(lambda: late.values == {"key": 1})
+
+
 @pytest.mark.parametrize("lags", [False, True])
 async def test_a_service_that_survives_a_failover_continues_from_the_journal(site, shop, lags):
     primary, standby = PostgresCluster(), PostgresCluster()

@@ -56,7 +56,8 @@ pub const MESSAGES_KEY: &str = "unanimity.messages";
 pub const ORIGINAL_KEY: &str = "unanimity.rerun_of";
 
 /// The `metadata` key that marks a run which was open in a restored backup. Its value is a positive
-/// number that identifies the latest restore.
+/// number that identifies the latest restore. It also marks a run's transaction that is recorded
+/// again after the journal has lost records.
 pub const RESTORE_KEY: &str = "unanimity.restore";
 
 /// The `metadata` key for the number of the call that started a child with a chosen id.

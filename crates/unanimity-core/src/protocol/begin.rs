@@ -4,7 +4,7 @@
 //! submission. A caller that repeats a request makes a new submission, with a new token.
 
 use crate::model::ids::InstanceId;
-use crate::model::notes::INCARNATION_KEY;
+use crate::model::notes::{INCARNATION_KEY, RESTORE_KEY};
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
@@ -69,10 +69,11 @@ pub fn admit_begin(
 }
 
 /// Whether the calling run was removed. Its successor's calls went with it, so this one could be a
-/// repeat that nothing recognizes.
+/// repeat that nothing recognizes. A call that the journal has lost had begun already.
 fn has_lost_its_run(call: &CoordinationRequest, run: Option<Submission<'_>>) -> bool {
     let incarnation = call.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
     incarnation.is_some()
         && call.parent().is_some()
+        && call.metadata.get(RESTORE_KEY).is_none()
         && incarnation != run.and_then(|it| it.request.incarnation())
 }
