@@ -105,9 +105,11 @@ def check_constructed(service: Any, own: dict[str, Any]) -> None:
     of_service -= _MIRRORED.keys()
     private = frozenset(it for it in of_service if it.startswith("_") and not it.startswith("__"))
     declared = {name for it in kind.__mro__ if not is_built_in(it) for name in vars(it)}
-    if collisions := private & (declared | own.keys()):
+    # The base constructor may have run before.
+    earlier = own.get("_private_state_names", frozenset())
+    if collisions := private & (declared | own.keys()) - earlier:
         raise InvalidUse(_collision(kind, min(collisions)))
-    state["_private_state_names"] = private
+    state["_private_state_names"] = private | earlier
 
 
 def check_assignment(service: Any, name: str, value: object) -> None:

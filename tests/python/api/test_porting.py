@@ -411,6 +411,19 @@ def test_a_subclass_cannot_share_a_name_with_the_state_of_the_service(place, nam
         subclass_with(place, name, ["own"])({})
 
 
+async def test_a_subclass_may_call_the_constructor_of_the_service_twice():
+    class Twice(CoordinationService):
+        def __init__(self):
+            # As do two base classes that each call it by name.
+            for _ in range(2):
+                CoordinationService.__init__(self, {}, journal="memory:")
+
+    async with Twice() as service:
+        assert await service.history() == []
+        with pytest.raises(InvalidUse, match="_pid"):
+            service._pid = "own"
+
+
 async def test_a_subclass_can_still_give_the_service_its_alerting():
     class Own(CoordinationService):
         def __init__(self):
