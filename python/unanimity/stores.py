@@ -848,6 +848,9 @@ class RedisStore(NativeStore):
     async def _place_of_data(self) -> str:
         return self._prefix
 
+    async def _read_creation(self) -> float:
+        return await call_engine(self._native.read_creation)
+
     async def _may_lose_data(self) -> bool:
         return self._accepts_loss or not (await self.durability()).is_durable
 

@@ -196,6 +196,28 @@ async def test_a_repeat_fails_if_its_staging_area_is_dropped_under_the_service(
         assert codes == ["request.store_recreated", None, None]
 
 
+@pytest.mark.parametrize("may_lose_data", [False, True])
+async def test_a_repeat_fails_if_redis_is_flushed_under_the_service(
+    tmp_path, redis, may_lose_data, monkeypatch
+):
+    async def load(id):
+        work = CoordinationRequest(id, TWO_PHASE, ["data"], [PUT])
+        result = await service.coordinate_transaction(work)
+        await until(partial(has_ended, id))
+        return result.code
+
+    async def has_ended(id):
+        return (await service.describe(id)).completed_at
+
+    monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
+    store = RedisStore(url := redis.fresh_url(), prefix="own:", may_lose_data=may_lose_data)
+    async with service_with(tmp_path, store) as service:
+        assert [await load("old"), await load("old")] == [None, None]
+        redis.ask("FLUSHDB", url=url)
+        assert await load("old") == (None if may_lose_data else "request.store_recreated")
+        assert [await load("new"), await load("new")] == [None, None]
+
+
 async def test_retry_fails_for_a_recreated_store_but_a_step_does_not(tmp_path, folders):
     async def work(tx):
         tx.on("data").put("k", "tea")

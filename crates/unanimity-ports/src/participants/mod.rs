@@ -496,6 +496,12 @@ pub trait Participant: Send + Sync {
         None
     }
 
+    /// Asks the server for [`Participant::created_at`], if Python cannot read that as data. It is
+    /// the latest possible time if the server has been emptied.
+    fn read_creation(&self, reply: StoreReply<Option<Timestamp>>) {
+        reply.send(Ok(None));
+    }
+
     /// Where the store keeps its data, if [`Participant::created_at`] does not tell that: its
     /// collection or its key prefix, for example. Only compared for equality.
     fn place(&self) -> Option<&str> {

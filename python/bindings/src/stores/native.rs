@@ -19,6 +19,7 @@ use unanimity::model::lock::{Fence, LockMode, ResourceId};
 use unanimity::model::outcome::{Acknowledgement, Vote};
 use unanimity::model::request::{CoordinationRequest, HOP_KEY, RequestParts};
 use unanimity::model::step::{StepAnswer, StepResults, TransientCause, Work};
+use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::participants::{
     self, DeliveryCall, EndedCoordination, ExecuteCall, KeyPage, NAMED_PARAMETERS, Participant,
@@ -207,6 +208,11 @@ impl NativeStore {
             plain(py, ids.iter().map(CoordinationId::as_str).collect::<Vec<_>>())
         };
         self.ask(bridge, future, make, |reply| self.store.list_prepared(reply))
+    }
+
+    fn read_creation(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
+        let make = |py: Python<'_>, at: Option<Timestamp>| plain(py, at.map_or(0, |at| at.0));
+        self.ask(bridge, future, make, |reply| self.store.read_creation(reply))
     }
 
     fn get(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>, key: String) -> PyResult<()> {

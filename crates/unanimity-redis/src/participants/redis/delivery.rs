@@ -9,7 +9,10 @@ use tokio::time::Instant;
 use crate::base::failpoint;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
-use crate::participants::{DeliveryCall, EndedCoordination, NOT_ATTACHED, already, failpoints_of};
+use crate::model::time::Timestamp;
+use crate::participants::{
+    DeliveryCall, EndedCoordination, NOT_ATTACHED, already, failpoints_of, parse_creation,
+};
 
 use super::connection::CallError;
 use super::handshake::note_creation;
@@ -76,6 +79,17 @@ pub(super) async fn list(inner: &Inner) -> Result<Vec<CoordinationId>, String> {
     note_creation(&inner.connection, &created)?;
     let ids = answer.as_sequence().unwrap_or_default().iter().filter_map(text_of);
     Ok(ids.filter_map(|id| CoordinationId::new(id).ok()).collect())
+}
+
+/// Implements [`crate::participants::Participant::read_creation`].
+pub(super) async fn creation(inner: &Inner) -> Result<Option<Timestamp>, String> {
+    let created = inner.ask(redis::cmd("GET").arg(CREATED_KEY)).await?;
+    if let Some(text) = text_of(&created) {
+        return parse_creation(text);
+    }
+    // After FLUSHDB, only a new connection restores the key, and later work may have committed.
+    let size = inner.ask(&redis::cmd("DBSIZE")).await?;
+    Ok(matches!(size, redis::Value::Int(0)).then_some(Timestamp(i64::MAX)))
 }
 
 /// Deletes all stored state of finished coordinations.

@@ -242,6 +242,14 @@ impl Participant for RedisStore {
         *lock(&self.inner.connection.created_at)
     }
 
+    fn read_creation(&self, reply: StoreReply<Option<Timestamp>>) {
+        let inner = self.inner.clone();
+        self.handle.spawn_boxed(async move {
+            let found = delivery::creation(&inner).await;
+            reply.send(found.map_err(|reason| inner.error("read from", &reason)));
+        });
+    }
+
     fn place(&self) -> Option<&str> {
         Some(&self.inner.prefix)
     }
