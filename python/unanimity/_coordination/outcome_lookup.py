@@ -151,7 +151,8 @@ async def _is_recreated(row: dict[str, Any], name: str, store: Any) -> bool:
     direct = row | {"metadata": row["metadata"] | {_AFTER_COMMIT_KEY: {}}}
     if not (hasattr(type(store), "_read_creation") and _has_changed(direct, name)):
         return False
-    if not (ended_at := row["completed_at"]):
+    ended_at: int = row["completed_at"] or 0
+    if not ended_at:
         if row["coordination_type"] != "two_phase_commit":
             return False
         # Its end is recorded lazily, and its stores have voted already.
