@@ -250,6 +250,7 @@ class CoordinationService(AuditedService, ICoordinationService):
                 reject_unused(type(self), CoordinationService, name, _HOOKS[name])
         workflows = arguments.pop("workflows")
         own = dict(vars(self))
+        vars(self).pop("_private_state_names", None)
         super().__init__(stores, journal=journal, node_id=node_id, **arguments)
         vars(self)["stores"] = StoreTable(self.stores, partial(_accept_stores, ref(self)))
         publish(self)

@@ -7,8 +7,7 @@ other names. Invariant: attributes are stored and found as in any Python class.
 
 from __future__ import annotations
 
-import sys
-from asyncio import AbstractEventLoop, Future
+from asyncio import AbstractEventLoop, isfuture
 from collections.abc import Callable
 from contextvars import ContextVar
 from inspect import getattr_static, signature
@@ -81,7 +80,8 @@ def _hides_member(kind: type, name: str, value: object) -> bool:
 
 def _is_part(value: object) -> bool:
     """Whether the service may have assigned this value to one of its attributes."""
-    return value is None or isinstance(value, (Future, Coordinator)) or is_built_in(type(value))
+    is_own = isinstance(value, Coordinator) or is_built_in(type(value))
+    return value is None or isfuture(value) or is_own
 
 
 def check_class(kind: type) -> None:
@@ -125,15 +125,8 @@ def check_assignment(service: Any, name: str, value: object) -> None:
         collides = not isinstance(value, _PLAIN_STATE[name])
     else:
         collides = not (_is_part(value) and _is_part(getattr(service, name, None)))
-    if collides and not _is_assigned_by_package():
+    if collides:
         raise InvalidUse(_collision(kind, name))
-
-
-def _is_assigned_by_package() -> bool:
-    frame = sys._getframe(2)
-    while frame.f_back and frame.f_code.co_name == "__setattr__":
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__")).startswith("unanimity.")
 
 
 def construct(kind: Any, stores: object, arguments: dict[str, Any]) -> Any:
