@@ -132,6 +132,24 @@ async def test_others_neither_abort_nor_read_half_of_it(postgres, node, tmp_path
         assert await states() == ["committed"] * 2
 
 
+async def test_a_cluster_without_a_majority_blocks_no_reader(postgres, tmp_path):
+    async def states():
+        return [it.state("t") for it in stores.values()]
+
+    journal, peers = journal_dsn(postgres), [address(name) for name in "xyz"]
+    stores = {name: Store(name, tmp_path) for name in "ab"}
+    node = RaftConsensusService("x", peers, 200, 20, data_dir=tmp_path / "minority")
+    owner = CoordinationService(stores, node, journal=journal)
+    async with node, owner, CoordinationService(stores, journal=journal) as other:
+        running = asyncio.ensure_future(owner.coordinate_transaction(request("t")))
+        with psycopg.connect(journal, autocommit=True) as connection:
+            votes = "SELECT FROM coordination_records WHERE kind = 'prepared'"
+            await until(lambda: connection.execute(votes).fetchall(), "the votes")
+        assert await other.read(states, timeout_seconds=PATIENCE) == ["prepared"] * 2
+        await owner.resolve("t", "abort", "the cluster is lost")
+        assert (await running).final_state is TransactionState.ABORTED
+
+
 @pytest.mark.parametrize("query", ["get_coordination_status", "describe"])
 async def test_a_query_waits_for_the_decision_that_follows_the_votes(killed, postgres, query):
     """The caller of the transaction may already know that decision."""

@@ -72,6 +72,8 @@ pub enum Record {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         read_only: Vec<StoreName>,
     },
+    /// The cluster has not agreed, so the owner will record its decision before it delivers it.
+    VotesWithdrawn,
     /// The point of no return.
     Decision {
         /// Commit or abort.
@@ -225,6 +227,7 @@ impl Record {
             Self::Begin { .. } => "begin",
             Self::Adopted { .. } => "adopted",
             Self::Prepared { .. } => "prepared",
+            Self::VotesWithdrawn => "votes_withdrawn",
             Self::Decision { .. } => "decision",
             Self::Heuristic { .. } => "heuristic",
             Self::End { .. } => "end",

@@ -58,6 +58,10 @@ pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
             }
         }
         Record::Prepared { .. } => stored.state = TransactionState::Prepared,
+        Record::VotesWithdrawn if stored.is_prepared() => {
+            stored.state = TransactionState::Preparing;
+        }
+        Record::VotesWithdrawn => return,
         Record::Decision { decision, reason, .. } => decide(stored, *decision, reason.clone()),
         Record::Heuristic { store, expected, message, cause } => {
             if stored.completed_at.is_none() {

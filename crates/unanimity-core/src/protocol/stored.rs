@@ -308,7 +308,9 @@ mod tests {
         assert_eq!(serde_json::to_string(&record).unwrap(), votes);
         assert!(after(CoordinationType::TwoPhaseCommit, &[votes]).is_prepared());
         let decision = serde_json::to_string(&Record::decision(Decision::Abort, None)).unwrap();
-        assert!(!after(CoordinationType::TwoPhaseCommit, &[votes, &decision]).is_prepared());
+        for next in [&decision, r#"{"record":"votes_withdrawn"}"#] {
+            assert!(!after(CoordinationType::TwoPhaseCommit, &[votes, next]).is_prepared());
+        }
     }
 
     #[test]

@@ -46,6 +46,7 @@ enum Bug {
     JournalAdmitsLateVotes,
     AbortIsLazy,
     VotesAreLazy,
+    CommitIsLazyAfterWithdrawal,
 }
 
 #[derive(Clone)]
@@ -201,6 +202,11 @@ impl World {
         match (self.bug, record) {
             (Some(Bug::VotesAreLazy), Record::Prepared { .. })
             | (Some(Bug::AbortIsLazy), Record::Decision { decision: Decision::Abort, .. }) => true,
+            (Some(Bug::CommitIsLazyAfterWithdrawal), Record::Decision { decision, .. })
+                if *decision == Decision::Commit =>
+            {
+                true
+            }
             _ => durability == Durability::Lazy,
         }
     }
@@ -399,6 +405,7 @@ fn each_rule_is_needed() {
         (Bug::JournalAdmitsLateVotes, Fault::Operator),
         (Bug::AbortIsLazy, Fault::EmptiedNodes),
         (Bug::VotesAreLazy, Fault::EmptiedNodes),
+        (Bug::CommitIsLazyAfterWithdrawal, Fault::EmptiedNodes),
     ] {
         let found = World::new(true, &[fault], Some(bug)).explore();
         println!("{bug:?}: {found:?}");

@@ -75,9 +75,9 @@ impl Leader {
     }
 
     pub(super) fn has_durable_votes(&self, id: &CoordinationId) -> bool {
-        let is_votes = |(_, record): &(Timestamp, Record)| record.kind() == "prepared";
-        self.replica.coordination(id).is_some_and(|it| it.records.iter().any(is_votes))
-            && !self.disk.is_unsynced(id, "prepared")
+        let stored = self.replica.coordination(id);
+        let has = |kind| stored.iter().any(|it| it.records.iter().any(|it| it.1.kind() == kind));
+        has("prepared") && !has("votes_withdrawn") && !self.disk.is_unsynced(id, "prepared")
     }
 
     /// Whether a commit is durable even without its decision record.

@@ -114,6 +114,7 @@ impl Record {
             Self::Message { message, number: _ } => found.message(message),
             Self::Adopted { owner: _, epoch: _ }
             | Self::Prepared { read_only: _ }
+            | Self::VotesWithdrawn
             | Self::StepStarted { step: _, work: _, attempt: _ }
             | Self::Suspended { seen: _, epoch: _, wake_at: _ }
             | Self::Sealed { seen: _, outcome: _ } => {}

@@ -191,9 +191,11 @@ impl Ledger {
 
     /// Whether a coordination has its votes, but no decision.
     pub(super) fn is_prepared(&self, id: &CoordinationId) -> bool {
-        let is_last = |it: &&Record| matches!(it, Record::Prepared { .. }) || is_decision(it);
+        let is_votes = |it: &Record| matches!(it, Record::Prepared { .. });
+        let is_last =
+            |it: &&Record| is_votes(it) || is_decision(it) || matches!(it, Record::VotesWithdrawn);
         self.coordination(id).is_some_and(|it| {
-            it.records.iter().map(|it| &it.1).rfind(is_last).is_some_and(|it| !is_decision(it))
+            it.records.iter().map(|it| &it.1).rfind(is_last).is_some_and(is_votes)
         })
     }
 

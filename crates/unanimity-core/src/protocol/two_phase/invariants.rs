@@ -62,6 +62,7 @@ impl TwoPhase {
                 Durability::Forced
             }
             Record::Prepared { .. } => Durability::Forced,
+            Record::Decision { .. } if self.votes == Votes::Withdrawn => Durability::Forced,
             Record::Decision { decision, .. } if self.votes != Votes::Unrecorded => {
                 let is_agreed = *decision == Decision::Commit && !before.is_by_operator();
                 if is_agreed { Durability::Lazy } else { Durability::Forced }

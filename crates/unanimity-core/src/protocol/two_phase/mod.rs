@@ -468,8 +468,8 @@ impl TwoPhase {
         if self.lifecycle.state != State::Proposing {
             return self.lifecycle.ignored();
         }
-        if taken && self.votes == Votes::Own && self.proposal == Decision::Commit {
-            return self.commit_on_votes(now);
+        if self.votes == Votes::Own {
+            return if taken { self.commit_on_votes(now) } else { self.withdraw_votes() };
         }
         if taken {
             return self.follow_consensus(now, self.proposal);
@@ -932,6 +932,7 @@ impl TwoPhase {
     fn fold(&mut self, record: &Record) {
         match record {
             Record::Prepared { read_only } => self.inherit_votes(read_only),
+            Record::VotesWithdrawn => self.votes = Votes::Withdrawn,
             Record::Decision { decision, reason, read_only, receipts } => {
                 self.lifecycle.decision = Some(*decision);
                 self.lifecycle.reason.clone_from(reason);

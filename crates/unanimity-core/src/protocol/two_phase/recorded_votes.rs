@@ -11,6 +11,10 @@
 //!    After a decision, it rejects that record.
 //! 3. After that record, an abort is on disk before anybody learns of it.
 //!
+//! If the cluster does not accept the proposal, the owner has delivered nothing and withdraws the
+//! votes. That lifts the first two rules, so that an outage of the cluster blocks no readers. From
+//! then on, a decision is on disk before it is delivered.
+//!
 //! `tests/rules/recorded_votes.rs` explores every order of events, with and without each rule.
 
 use super::participant::{Prepare, VoteKind};
@@ -29,6 +33,8 @@ pub(super) enum Votes {
     Own,
     /// An earlier machine, which may have delivered a commit.
     Inherited,
+    /// A machine that has since withdrawn it.
+    Withdrawn,
 }
 
 /// Whether a journal may write a record. `is_by_owner` says whether a machine has made it.
@@ -53,6 +59,14 @@ impl TwoPhase {
         self.lifecycle.apply(Rule::PreparedCommitAgreed);
         self.record_decision_as(now, Decision::Commit, None, Durability::Lazy, &mut effects);
         effects
+    }
+
+    /// Reads the decision, because the proposal that went with the votes has no result.
+    pub(super) fn withdraw_votes(&mut self) -> Vec<Effect> {
+        self.lifecycle.apply(Rule::PreparedProposalLost);
+        self.votes = Votes::Withdrawn;
+        let (record, durability) = (Record::VotesWithdrawn, Durability::Lazy);
+        vec![Effect::ReadDecision, Effect::Record { record, durability }]
     }
 
     pub(super) fn inherit_votes(&mut self, read_only: &[StoreName]) {

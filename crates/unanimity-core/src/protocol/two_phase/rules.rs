@@ -87,6 +87,8 @@ transitions! {
         "record DECISION abort (accepted; forced after PREPARED); call abort on all stores that responded";
     ProposalLost: [Proposing] "Proposed", "not accepted, or no response" => Reading,
         "read the decision, because an unknown result is not a failure";
+    PreparedProposalLost: [Proposing] "Proposed", "the proposal that went with PREPARED is not accepted, or has no response" => Reading,
+        "read the decision; record VOTES WITHDRAWN (lazy)";
     NoDecisionFound: [Reading] "DecisionRead", "no decision exists, and ABORT has not been proposed" => Proposing,
         "propose ABORT";
     VotesFound: [Reading] "DecisionRead", "no decision exists, and an earlier owner has recorded PREPARED" => Proposing,
