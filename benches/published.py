@@ -11,7 +11,6 @@ from plan import WORKLOADS, Workload
 
 FEW = 1
 MANY = 64
-_WITHOUT_RAFT_PEER = ("unanimity", "by hand", "tuned")
 
 
 def _part(name: str, *subjects: str, callers: tuple[int, ...] = (FEW, MANY)) -> Workload:
@@ -24,12 +23,12 @@ def _part(name: str, *subjects: str, callers: tuple[int, ...] = (FEW, MANY)) -> 
 
 SECTIONS = {
     "The original deployment": (
-        _part("deployment-full", *_WITHOUT_RAFT_PEER),
-        _part(
-            "deployment-full-hot", *(f"{it}, one key" for it in _WITHOUT_RAFT_PEER), callers=(MANY,)
-        ),
+        _part("deployment-full"),
+        _part("deployment-full-hot", callers=(MANY,)),
+        _part("deployment-full-new"),
         _part("deployment-postgres"),
         _part("deployment-postgres-hot", callers=(MANY,)),
+        _part("deployment-postgres-new"),
         _part("deployment-types"),
         _part("append"),
     ),

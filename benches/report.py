@@ -94,7 +94,11 @@ _HEADLINES = (
         "deployment-full",
         "unanimity",
         "a transaction over two Python stores, on PostgreSQL, ZooKeeper and Raft",
-        {"by hand": "a plain script, without Raft", "tuned": "a tuned script, without Raft"},
+        {
+            "by hand": "a plain script, without Raft",
+            "tuned": "a tuned script, without Raft",
+            "tuned, with Raft": "the tuned script, with Raft",
+        },
     ),
     _Headline(
         "order",
