@@ -49,7 +49,6 @@ pub fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> 
 /// Applies a record that follows the begin record.
 pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
     match record {
-        Record::Begin { .. } => return,
         Record::Adopted { owner, epoch } => {
             stored.owner = owner.clone();
             stored.epoch = *epoch;
@@ -61,7 +60,7 @@ pub fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Record) {
         Record::VotesWithdrawn if stored.is_prepared() => {
             stored.state = TransactionState::Preparing;
         }
-        Record::VotesWithdrawn => return,
+        Record::Begin { .. } | Record::VotesWithdrawn => return,
         Record::Decision { decision, reason, .. } => decide(stored, *decision, reason.clone()),
         Record::Heuristic { store, expected, message, cause } => {
             if stored.completed_at.is_none() {

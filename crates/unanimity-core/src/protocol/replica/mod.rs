@@ -189,13 +189,9 @@ impl Replica {
             {
                 Answer::Deposed
             }
-            Command::Append { id, begun_at: at @ Some(_), .. }
-                if self.ledger.supersedes(id, instance, *at) =>
-            {
-                Answer::Deposed
-            }
             Command::Append { id, record, begun_at, .. }
-                if !admits(record, begun_at.is_some(), || self.ledger.is_prepared(id)) =>
+                if (begun_at.is_some() && self.ledger.supersedes(id, instance, *begun_at))
+                    || !admits(record, begun_at.is_some(), || self.ledger.is_prepared(id)) =>
             {
                 Answer::Deposed
             }
