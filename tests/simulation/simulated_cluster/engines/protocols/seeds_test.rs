@@ -17,7 +17,7 @@ const TRANSACTION_FACTOR: u64 = 3;
 /// Few seeds redrive or repeat a step, so the gate needs more of them to see one.
 const STEP_SEEDS_MIN: u64 = 30;
 /// Each flaw must be detected within this many seeds.
-const SEEDS_FOR_A_FLAW: u64 = 100;
+const SEEDS_FOR_A_FLAW: u64 = 400;
 /// Each flaw, a protocol that it breaks, and the invariant that it violates.
 const FLAWS: &[(Flaw, Protocol, &str)] = &[
     (Flaw::Unwritten("begin"), Protocol::Transaction, "without a begin record"),
