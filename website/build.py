@@ -196,9 +196,8 @@ def _as_the_generator_reads(text: str, page: Path) -> str:
     )
     text = re.sub(r"(api/([\w-]+)\.md)#(\w+)\)", _link_to_api, text)
     # The site has no page for the other files of the repository.
-    text = re.sub(
-        r"\[([^]]+)\]\((?:\.\./)+((?:benches|crates|packaging|tests)/[^)]+)\)", r"\1 (`\2`)", text
-    )
+    outside = r"(?:benches|crates|packaging|python|tests)/|CONTRIBUTING"
+    text = re.sub(rf"\[([^]]+)\]\((?:\.\./)+((?:{outside})[^)]+)\)", r"\1 (`\2`)", text)
     text = re.sub(r"\]\(((?:[\w.]+/)*decisions/)\)", r"](\1README.md)", text)
     return "\n".join([*_indented(text.splitlines()), ""])
 

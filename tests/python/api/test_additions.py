@@ -1,6 +1,6 @@
 """Catches omissions when a store, a lock manager or a saga option is added.
 
-`docs/internals/development.md` lists the places. The compiler and other tests find the rest: names
+`CONTRIBUTING.md` lists the places. The compiler and other tests find the rest: names
 that `unanimity.sync` or the reference lack, and stores that the pages do not describe.
 """
 
