@@ -58,6 +58,19 @@ async def submit(tmp_path, store, operation, kind=TWO_PHASE):
         return await service.coordinate_transaction(request)
 
 
+async def code_of_put(service, id):
+    """Submit a change, and return its code once the journal has its end."""
+
+    async def has_ended():
+        return (await service.describe(id)).completed_at
+
+    result = await service.coordinate_transaction(
+        CoordinationRequest(id, TWO_PHASE, ["data"], [PUT])
+    )
+    await until(has_ended)
+    return result.code
+
+
 @pytest.mark.parametrize("kind", [TWO_PHASE, SAGA, CHOREOGRAPHY, EVENTUAL])
 @pytest.mark.parametrize("name", STORES)
 async def test_a_repeat_succeeds_only_for_the_store_that_has_its_changes(
@@ -175,18 +188,10 @@ async def test_a_repeat_fails_if_its_files_are_deleted_under_the_service(
 async def test_a_repeat_fails_if_its_staging_area_is_dropped_under_the_service(
     tmp_path, request, monkeypatch
 ):
-    async def load(id):
-        work = CoordinationRequest(id, TWO_PHASE, ["data"], [PUT])
-        result = await service.coordinate_transaction(work)
-        await until(partial(has_ended, id))
-        return result.code
-
-    async def has_ended(id):
-        return (await service.describe(id)).completed_at
-
     monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
     database = Database("postgres", request)
     async with service_with(tmp_path, DictStore(database.address)) as service:
+        load = partial(code_of_put, service)
         assert [await load("old"), await load("old")] == [None, None]
         [found] = database.sql("SELECT schemaname FROM pg_tables WHERE tablename = 'fences'")
         database.sql(f'DROP SCHEMA "{found["schemaname"]}" CASCADE')
@@ -200,18 +205,10 @@ async def test_a_repeat_fails_if_its_staging_area_is_dropped_under_the_service(
 async def test_a_repeat_fails_if_redis_is_flushed_under_the_service(
     tmp_path, redis, may_lose_data, monkeypatch
 ):
-    async def load(id):
-        work = CoordinationRequest(id, TWO_PHASE, ["data"], [PUT])
-        result = await service.coordinate_transaction(work)
-        await until(partial(has_ended, id))
-        return result.code
-
-    async def has_ended(id):
-        return (await service.describe(id)).completed_at
-
     monkeypatch.setattr(outcome_lookup, "_CREATION_SECONDS", PATIENCE)
     store = RedisStore(url := redis.fresh_url(), prefix="own:", may_lose_data=may_lose_data)
     async with service_with(tmp_path, store) as service:
+        load = partial(code_of_put, service)
         assert [await load("old"), await load("old")] == [None, None]
         redis.ask("FLUSHDB", url=url)
         assert await load("old") == (None if may_lose_data else "request.store_recreated")
