@@ -281,10 +281,11 @@ async def history(b: Bench) -> None:
     service, ids = await b.start({"rows": rows, "copy": copy}), range(b.n)
     keys = {"rows": "items.id", "copy": "items.id"}
     fill = partial(b.fill, lambda i: _request(b, _TYPES[0], str(i), ["rows"]))
-    await b.time("50 callers", fill, partial(b.plain.put_each, b.n, 50))
+    # This record grows with n, so it must not be among the latest.
     async with entered(service.transaction()) as tx:
         copies = [[f"{i}-0", str(i), "{}"] for i in ids]
         tx.on(copy).executemany(b.sql(INSERT), copies)
+    await b.time("50 callers", fill, partial(b.plain.put_each, b.n, 50))
     await b.read("overview", COUNT, both=lambda it: it.overview(), command="status", page="/")
     await b.read(
         "the latest 100",
