@@ -517,6 +517,14 @@ impl Coordinator {
         self.read_batches(id, (0, 0), reply);
     }
 
+    /// Like [`Self::read_run`], for several runs.
+    pub fn read_runs(&self, ids: Vec<CoordinationId>, reply: EngineReply<Vec<Option<RunLog>>>) {
+        self.after_records(move |core| match core.runs_port() {
+            Ok(runs) => runs.read_runs(ids, reply.from_answer(|logs| Ok(logs?))),
+            Err(error) => reply.send(Err(error)),
+        });
+    }
+
     /// Lists workflow runs, newest first.
     pub fn list_runs(&self, filter: RunFilter, reply: EngineReply<Vec<StoredCoordination>>) {
         self.after_records(move |core| match core.runs_port() {

@@ -12,12 +12,14 @@
 //! 5. It reports each batch with a published value to every process, and returns such a batch only
 //!    once it is on disk.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use super::{
     Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
     StoredCoordination, Texts,
 };
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
@@ -246,6 +248,19 @@ pub trait Runs: Journal {
     /// Reads a run's records. `None` if there is no such coordination.
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>);
 
+    /// Reads all records of several runs, in the order of `ids`.
+    fn read_runs(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<Option<RunLog>>>) {
+        let logs = ids.iter().map(|_| Ok(None)).collect();
+        let gathered = Arc::new(Mutex::new(Gathered { logs, reply: Some(reply) }));
+        for (position, id) in ids.into_iter().enumerate() {
+            let gathered = Arc::clone(&gathered);
+            let keep = move |log: Result<Option<RunLog>, JournalError>| {
+                lock(&gathered).logs[position] = log;
+            };
+            self.read_run(id, RunQuery::ALL, Reply::new(keep));
+        }
+    }
+
     /// Lists runs, newest first.
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>);
 
@@ -272,6 +287,20 @@ pub trait Runs: Journal {
     /// Like [`Journal::adopt`], but takes a suspended run only if it has a new message.
     fn adopt_unattended(&self, _: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
         reply.send(Ok(Vec::new()));
+    }
+}
+
+/// The results of several reads. It sends them when the last read drops it.
+struct Gathered {
+    logs: Vec<Result<Option<RunLog>, JournalError>>,
+    reply: Option<JournalReply<Vec<Option<RunLog>>>>,
+}
+
+impl Drop for Gathered {
+    fn drop(&mut self) {
+        if let Some(reply) = self.reply.take() {
+            reply.send(std::mem::take(&mut self.logs).into_iter().collect());
+        }
     }
 }
 

@@ -192,6 +192,15 @@ impl JournalReader {
         self.read_records(py, id, RunQuery::ALL)
     }
 
+    /// Like `read_run`, for several runs.
+    fn records_of(&self, py: Python<'_>, ids: Vec<String>) -> PyResult<Vec<Option<String>>> {
+        let Some(runs) = self.journal.runs() else { return Ok(vec![None; ids.len()]) };
+        let ids = ids.iter().map(|id| coordinator::checked_id(py, id));
+        let ids = ids.collect::<PyResult<Vec<_>>>()?;
+        let logs = wait_for(py, |reply| runs.read_runs(ids, reply))?;
+        logs.into_iter().map(workflows::text_of_log).collect()
+    }
+
     /// Like `read_run`, with only the messages.
     fn read_inbox(&self, py: Python<'_>, id: &str) -> PyResult<Option<String>> {
         self.read_records(py, id, RunQuery { with_history: false, ..RunQuery::ALL })

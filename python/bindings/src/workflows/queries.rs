@@ -207,6 +207,15 @@ impl Runs {
         self.engine.ask(py, future, make, |engine, reply| engine.read_run(id, reply))
     }
 
+    /// Like `read`, for several runs.
+    fn read_many(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+        let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
+        let make = |py: Python<'_>, logs: Vec<Option<RunLog>>| {
+            logs.into_iter().map(text_of_log).collect::<PyResult<Vec<_>>>()?.into_py_any(py)
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.read_runs(ids, reply))
+    }
+
     /// Like `read`, with only the messages.
     fn read_inbox(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;

@@ -19,3 +19,6 @@ class HistoryReader(Protocol):
 
     def read_run(self, id: str, /) -> str | None:
         """Return the records of a workflow run, for `RunHistory`."""
+
+    def records_of(self, ids: list[str], /) -> list[str | None]:
+        """Like `read_run`, for several runs."""

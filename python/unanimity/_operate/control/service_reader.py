@@ -27,7 +27,6 @@ from ..._exceptions import InvalidRequest, LockError, ServiceClosed, UnanimityEr
 from ..._observe.actions import Action, Fields, recorded
 from ..._observe.health import PROBE_SECONDS, TITLES, alerts_of, describe, name_of
 from ..._observe.history.operators import message_action
-from ..._workflows.client.dispatcher_listing import records_in
 from ..._workflows.client.step_records import describe_or_step
 from .long_operations import Work, follow, submit
 
@@ -149,8 +148,8 @@ class ServiceReader:
         return self._call_coordinator(Runs.read, id)
 
     def records_of(self, ids: list[str]) -> list[str | None]:
-        """Return the records of several runs. `JournalReader` lacks this method."""
-        return self._run_on_loop(lambda service: records_in(service, ids))
+        """Return the records of several runs."""
+        return list(self._call_coordinator(Runs.read_many, ids))
 
     def read_inbox(self, id: str) -> str | None:
         """Like `read_run`, with only the messages."""

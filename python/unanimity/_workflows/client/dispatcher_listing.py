@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..._base.batches import batches
@@ -20,6 +18,7 @@ from ..._engine import (
     KEYS_PREFIX,
     QUEUE_WORKFLOW,
     SCHEDULE_WORKFLOW,
+    Runs,
     schedule_id,
     schedule_in,
 )
@@ -292,10 +291,8 @@ def schedules_of(
     reader: HistoryReader, rows: Iterable[Mapping[str, Any]]
 ) -> Iterator[ScheduleSummary | None]:
     """Read the schedule of each row, or None for a deleted one."""
-    # A call to a service costs more than the read, so a service reads many at a time.
-    read = getattr(reader, "records_of", None) or partial(map, reader.read_run)
     for ids in batches([row["id"] for row in rows], _SCHEDULES_PER_READ):
-        yield from map(schedule_of, read(ids))
+        yield from map(schedule_of, reader.records_of(ids))
 
 
 def find_queues(reader: HistoryReader) -> QueueList:
@@ -337,13 +334,8 @@ async def list_schedules(service: ServiceCore) -> ScheduleList:
     ids = [row["id"] for row in await _rows(service, SCHEDULE_WORKFLOW)]
     found: list[ScheduleSummary | None] = []
     for some in batches(ids, _SCHEDULES_PER_READ):
-        found += map(schedule_of, await records_in(service, some))
+        found += map(schedule_of, await Internals(service).call_engine(Runs.read_many, some))
     return _sorted_schedules(found)
-
-
-async def records_in(service: ServiceCore, ids: list[str]) -> list[str | None]:
-    """Read the records of several runs concurrently, so that they share round trips."""
-    return await asyncio.gather(*map(Internals(service).run_records, ids))
 
 
 async def wake_for_test(workflows: Workflows) -> None:

@@ -8,7 +8,7 @@
 //! The writer does this, because it also refreshes the rows that messages have changed. Its next
 //! write would otherwise conflict.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
 use tokio_postgres::types::ToSql;
@@ -192,6 +192,37 @@ pub(crate) async fn read(
             Some(_) => Err(StorageError::Corrupt(missing)),
         },
     }
+}
+
+/// Reads all records of several runs with two statements, in the order of `ids`.
+pub(crate) async fn read_many(
+    connection: &Connection,
+    ids: &[CoordinationId],
+) -> Result<Vec<Option<RunLog>>> {
+    const BODIES: &str = "SELECT ARRAY(SELECT r.body FROM workflow_records r \
+             WHERE r.run_id = wanted.id ORDER BY r.number) \
+         FROM unnest($1::text[]) WITH ORDINALITY AS wanted(id, rank) ORDER BY wanted.rank";
+    let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
+    let rows = table::find(connection, &names).await?;
+    let by_id: HashMap<&str, &StoredCoordination> =
+        rows.iter().map(|it| (it.stored.request.id.as_str(), &it.stored)).collect();
+    let mut logs = Vec::new();
+    for (id, found) in ids.iter().zip(connection.query(BODIES, &[&names]).await?) {
+        let Some(stored) = by_id.get(id.as_str()).copied() else {
+            logs.push(None);
+            continue;
+        };
+        let bodies: Vec<&str> = get(&found, 0)?;
+        let records = bodies.into_iter().map(|body| row::json("workflow_records.body", body));
+        let records: Vec<Record> =
+            records.collect::<Result<_, _>>().map_err(StorageError::Corrupt)?;
+        logs.push(match runs::log_of(stored, RunQuery::ALL, records) {
+            Ok(log) => Some(log),
+            // The run may have changed between the statements.
+            Err(_) => read(connection, id, RunQuery::ALL).await?,
+        });
+    }
+    Ok(logs)
 }
 
 /// Loads those of these runs that are not this process's, without their arguments. Their requests

@@ -63,6 +63,10 @@ impl Runs for PostgresJournal {
         self.inner.queue.submit(Request::ReadRun(id, query, reply));
     }
 
+    fn read_runs(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<Option<RunLog>>>) {
+        self.query(reply, async move |connection, _| run_table::read_many(connection, &ids).await);
+    }
+
     fn census(&self, query: CensusQuery, reply: JournalReply<Census>) {
         self.query(reply, async move |connection, inner| {
             let status = reader::status_without_counts(connection, inner).await?;

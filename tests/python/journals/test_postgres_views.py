@@ -1,0 +1,48 @@
+"""The work that a PostgreSQL server does for the views of a journal."""
+
+import psycopg
+import pytest
+
+from faulty.commit_counts import counting_server
+from servers.journal_databases import journal_dsn
+from unanimity import CoordinationService, Inspector, durable
+
+SCHEDULES = 12
+# The two statements that read the records of runs for a view: those of many, and those of one.
+READS = """SELECT coalesce(sum(calls) FILTER (WHERE query ~ 'AS wanted[(]id, rank[)]'), 0),
+    coalesce(sum(calls) FILTER (WHERE query ~ 'AS wanted[(]kind, first[)]'), 0)
+    FROM pg_stat_statements"""
+
+
+@durable.workflow
+async def tidy() -> None:
+    pass
+
+
+@pytest.fixture(scope="module")
+def server():
+    with counting_server() as it:
+        yield it
+
+
+@pytest.fixture
+def admin(server):
+    with psycopg.connect(server.dsn(), autocommit=True) as connection:
+        connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+        yield connection
+
+
+async def test_schedules_are_read_together(server, admin):
+    journal, periods = journal_dsn(server), [86_400 + it for it in range(SCHEDULES)]
+    async with CoordinationService({}, journal=journal, workflows=[tidy]) as service:
+        schedules = [await service.schedule(tidy, id=f"s{it}", every_seconds=it) for it in periods]
+        await schedules[0].pause()
+        await schedules.pop().delete()
+        expected = [await it.describe() for it in schedules]
+        assert await service.schedules() == expected
+        assert await service.stuck() == []
+    # Without a service, only the view reads.
+    [[many, single]] = admin.execute(READS)
+    assert await Inspector(journal).schedules() == expected
+    assert admin.execute(READS).fetchone() == (many + 1, single)
+    assert many == 2
