@@ -5,6 +5,7 @@ import pytest
 
 from faulty.commit_counts import counting_server
 from servers.journal_databases import journal_dsn
+from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, Inspector, durable
 
 SCHEDULES = 12
@@ -46,3 +47,17 @@ async def test_schedules_are_read_together(server, admin):
     assert await Inspector(journal).schedules() == expected
     assert admin.execute(READS).fetchone() == (many + 1, single)
     assert many == 2
+
+
+async def test_open_work_is_not_found_through_the_index_of_states():
+    """Until a vacuum, that index has each earlier state of every finished coordination."""
+    settings = {"auto_explain.log_min_duration": "0", "autovacuum": "off"}
+    with PostgresCluster(shared_preload_libraries="auto_explain", **settings) as server:
+        journal = journal_dsn(server)
+        async with CoordinationService({}, journal=journal):
+            pass
+        start = len(server.log())
+        assert await Inspector(journal).list_active_coordinations() == []
+        plans = server.log()[start:]
+    assert "idx_coordination_transactions_open" in plans
+    assert "idx_coordination_transactions_state" not in plans

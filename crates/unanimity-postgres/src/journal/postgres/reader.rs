@@ -282,8 +282,14 @@ pub(crate) async fn history(
         false if filter.tombstones => "true".into(),
         false => format!("t.coordination_id NOT LIKE '{TOMBSTONE_PREFIX}%'").into(),
     };
-    let of_states =
-        if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
+    let of_states = if states.is_empty() {
+        "$1::text[] IS NOT NULL"
+    } else if filter.excludes_sleeping() {
+        // Avoids the index of states, which has the earlier states of finished rows until a vacuum.
+        "(t.state || '') = ANY($1::text[])"
+    } else {
+        "t.state = ANY($1::text[])"
+    };
     let is_whole = if filter.omits_hops { IS_WHOLE } else { "true" };
     let is_skipped = if filter.only_small {
         table::has_large_values(&["operations", "metadata", "steps_summary"])
