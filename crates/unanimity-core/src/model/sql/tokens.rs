@@ -21,6 +21,17 @@ impl Syntax {
     /// All syntaxes.
     pub const ALL: [Self; 4] = [Self::Postgres, Self::Sqlite, Self::Mysql, Self::Cypher];
 
+    /// Whether a statement may have a [`Kind::String`]. This costs far less than its tokens.
+    pub(crate) fn may_have_string(self, statement: &str) -> bool {
+        let is_quote = |after: &str| !after.starts_with(|c: char| c.is_ascii_digit());
+        statement.contains('\'')
+            || match self {
+                Self::Postgres => statement.split('$').skip(1).any(is_quote),
+                Self::Sqlite => false,
+                Self::Mysql | Self::Cypher => statement.contains('"'),
+            }
+    }
+
     /// Whether a backslash escapes the next character in every string.
     fn has_escapes(self) -> bool {
         matches!(self, Self::Mysql | Self::Cypher)
@@ -243,6 +254,20 @@ fn nested_comment(text: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_statement_without_a_string_is_ruled_out() {
+        let parts = ["", "'", "\"", "$", "1", "E", "`", "["];
+        for syntax in Syntax::ALL {
+            for number in 0..4096_usize {
+                let statement = [1, 8, 64, 512].map(|it: usize| parts[number / it % 8]).concat();
+                let has_string = tokens(&statement, syntax).any(|it| it.kind == Kind::String);
+                assert!(!has_string || syntax.may_have_string(&statement), "{statement}");
+            }
+        }
+        let statement = r#"INSERT INTO "facts" VALUES ($1, $2)"#;
+        assert_eq!(Syntax::ALL.map(|it| it.may_have_string(statement)), [false, false, true, true]);
+    }
 
     #[test]
     fn strings_are_read_by_the_rules_of_each_database() {

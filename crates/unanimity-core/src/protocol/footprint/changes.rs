@@ -237,6 +237,9 @@ fn columns_of(bindings: &Bindings, operation: &Value) -> Vec<(String, String)> {
 pub(super) fn literals(statement: &str) -> Vec<Value> {
     let mut found = Vec::new();
     for syntax in Syntax::ALL {
+        if syntax != Syntax::Cypher && !syntax.may_have_string(statement) {
+            continue;
+        }
         let mut before = Token::EDGE;
         for token in tokens(statement, syntax) {
             match token.kind {
