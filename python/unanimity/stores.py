@@ -582,9 +582,9 @@ class SqliteStore(SqlStore):
     async def _read_creation(self) -> float:
         try:
             return await super()._read_creation()
-        except StoreError as error:
+        except StoreError:
             # The engine never opens the new file, which would get the old write-ahead log.
-            if "was removed or replaced" in str(error):
+            if await call_engine(self._native.read_creation):
                 return inf
             raise
 

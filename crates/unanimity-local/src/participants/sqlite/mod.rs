@@ -312,6 +312,12 @@ impl Participant for SqliteStore {
         lock(&self.attached).as_ref()?.created_at
     }
 
+    /// Only reports a file that was removed or replaced. Otherwise a query can read the time.
+    fn read_creation(&self, reply: StoreReply<Option<Timestamp>>) {
+        let file = lock(&self.attached).as_ref().map(|attached| attached.file);
+        reply.send(Ok(check_file(&self.path, file).is_err().then_some(Timestamp(i64::MAX))));
+    }
+
     fn open_outbox(&self, sink: Arc<dyn OutboxSink>) {
         if let Some(handle) = &self.handle {
             self.outbox.start(|| self.serve_outbox(handle, sink));
