@@ -7,12 +7,15 @@ from faulty.commit_counts import counting_server
 from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, Inspector, durable
+from waiting import until
 
 SCHEDULES = 12
 # The two statements that read the records of runs for a view: those of many, and those of one.
 READS = """SELECT coalesce(sum(calls) FILTER (WHERE query ~ 'AS wanted[(]id, rank[)]'), 0),
     coalesce(sum(calls) FILTER (WHERE query ~ 'AS wanted[(]kind, first[)]'), 0)
     FROM pg_stat_statements"""
+OTHER_CLIENTS = """SELECT pid FROM pg_stat_activity
+    WHERE backend_type = 'client backend' AND datname <> current_database()"""
 
 
 @durable.workflow
@@ -42,11 +45,12 @@ async def test_schedules_are_read_together(server, admin):
         expected = [await it.describe() for it in schedules]
         assert await service.schedules() == expected
         assert await service.stuck() == []
-    # Without a service, only the view reads.
+    # A service also reads schedules in the background.
+    await until(lambda: not admin.execute(OTHER_CLIENTS).fetchall())
     [[many, single]] = admin.execute(READS)
     assert await Inspector(journal).schedules() == expected
     assert admin.execute(READS).fetchone() == (many + 1, single)
-    assert many == 2
+    assert many >= 2, "the service reads them together too"
 
 
 async def test_open_work_is_not_found_through_the_index_of_states():
