@@ -267,7 +267,7 @@ impl EngineState {
             Some((timeout, extension)) => (Some(timeout.saturating_sub(waited)), extension),
             None => (None, Duration::ZERO),
         };
-        let since = entry.locks.first_started.unwrap_or(entry.machine.began_at());
+        let since = entry.working_since();
         let request = |lock: &PlannedLock| LockRequest {
             timeout,
             working_since: Some(since),
@@ -408,7 +408,7 @@ impl EngineState {
     /// Tells a machine that it does not get its locks.
     pub(crate) fn refuse_locks(&mut self, core: &Core, key: SlotKey, error: &LockError) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let began = entry.locks.first_started.unwrap_or(entry.machine.began_at());
+        let began = entry.working_since();
         let id = entry.id().clone();
         let code = code_of(error);
         tracing::info!(coordination = %id, code, %error, "could not acquire its locks");
@@ -611,6 +611,11 @@ impl EngineState {
 }
 
 impl Entry {
+    /// Its age for the choice of a victim, which also identifies its claims (`submissions`).
+    pub(crate) fn working_since(&self) -> Timestamp {
+        self.locks.first_started.unwrap_or(self.machine.began_at())
+    }
+
     /// Whether it has come from the backlog, and must not wait for its locks with its permit.
     pub(crate) fn only_tries_locks(&self) -> bool {
         self.permit == Permit::Taken && !self.locks.is_resumed

@@ -497,7 +497,7 @@ impl EngineState {
         let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
             return;
         };
-        let (request, since) = (Arc::clone(entry.machine.request()), entry.machine.began_at());
+        let (request, since) = (Arc::clone(entry.machine.request()), entry.working_since());
         let Some(steps) = entry.locks.steps.as_mut().filter(|it| matches!(it.phase, Phase::Idle))
         else {
             return;

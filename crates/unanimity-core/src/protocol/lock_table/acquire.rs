@@ -10,6 +10,7 @@ use super::registry::Slot;
 use super::{AcquireRequest, Answer, Effect, LockTable, Rule, State, Timer};
 use crate::model::lock::{Grant, LockError, LockId, LockMode, Owner, WaitId, ZERO_LEASE};
 use crate::model::time::Timestamp;
+use crate::protocol::submissions::{Submissions, submission_of};
 
 /// The result of checking a request against the queue.
 enum Verdict {
@@ -220,7 +221,33 @@ impl LockTable {
     fn hold(&mut self, now: Timestamp, at: Slot, request: &AcquireRequest<'_>) -> Grant {
         let requester = self.add_requester(request);
         self.requesters[requester].add_claim(request.working_since, request.is_protected);
-        self.add_holder(now, (at, requester), request.mode, request.lease)
+        self.add_holder(now, (at, requester), request.mode, request.lease, self.submission(request))
+    }
+
+    fn submission(&self, request: &AcquireRequest<'_>) -> Option<Timestamp> {
+        submission_of(request.owner, request.working_since).filter(|_| self.knows_submissions)
+    }
+
+    /// Whether the wait of a request is no edge of the wait-for graph.
+    fn is_left_out(&self, requester: Slot, request: &AcquireRequest<'_>) -> bool {
+        let (record, by) = (&self.requesters[requester], self.submission(request));
+        let held = record.held.iter().filter_map(|(at, token)| {
+            let queue = &self.queues[*at];
+            Some((&queue.name, queue.holders[queue.holder_at(*token)?].submission))
+        });
+        let waiting = record.waiting.iter().filter_map(|(_, wait)| {
+            let (at, position) = self.position_of(*wait)?;
+            Some((&self.queues[at].name, self.queues[at].waiters[position].submission))
+        });
+        let claims = held.chain(waiting);
+        if by.is_none() || claims.clone().all(|(_, other)| other == by) {
+            return false;
+        }
+        let mut submissions = Submissions::default();
+        for (resource, by) in claims.chain([(request.resource, by)]) {
+            submissions.add(&record.name, resource, by);
+        }
+        submissions.is_left_out(&record.name, by, request.is_protected)
     }
 
     /// Adds a holder with the next token.
@@ -230,6 +257,7 @@ impl LockTable {
         (at, requester): (Slot, Slot),
         mode: LockMode,
         lease: Option<Duration>,
+        submission: Option<Timestamp>,
     ) -> Grant {
         let token = self.next_token;
         self.next_token += 1;
@@ -237,7 +265,14 @@ impl LockTable {
         if let Some(until) = until {
             self.timers.insert((until, Timer::Lease(at, token)));
         }
-        self.queues[at].add_holder(Holder { token, requester, mode, since: now, until });
+        self.queues[at].add_holder(Holder {
+            token,
+            requester,
+            mode,
+            since: now,
+            until,
+            submission,
+        });
         self.requesters[requester].held.push((at, token));
         self.verify_grant(at);
         let queue = &self.queues[at];
@@ -270,6 +305,8 @@ impl LockTable {
         request: &AcquireRequest<'_>,
     ) -> Slot {
         let requester = self.add_requester(request);
+        let (submission, is_left_out) =
+            (self.submission(request), self.is_left_out(requester, request));
         let record = &mut self.requesters[requester];
         record.add_claim(request.working_since, request.is_protected);
         record.waiting.push((at, wait));
@@ -278,7 +315,17 @@ impl LockTable {
             self.timers.insert((until, Timer::Wait(at, wait)));
         }
         let AcquireRequest { mode, lease, .. } = *request;
-        let waiter = Waiter { rank, wait, requester, mode, since: now, until, lease };
+        let waiter = Waiter {
+            rank,
+            wait,
+            requester,
+            mode,
+            since: now,
+            until,
+            lease,
+            submission,
+            is_left_out,
+        };
         self.queues[at].insert_waiter(ahead, waiter);
         let before = self.waits.insert(wait, (at, rank));
         debug_assert!(before.is_none(), "{wait:?} is in use");

@@ -83,7 +83,7 @@ impl LockTable {
         let (mut found, mut next) = (BTreeSet::from([requester]), vec![requester]);
         while let Some(slot) = next.pop() {
             for (_, wait) in &self.requesters[slot].waiting {
-                let Some((at, position)) = self.position_of(*wait) else { continue };
+                let Some((at, position)) = self.edge_of(*wait) else { continue };
                 let queue = &self.queues[at];
                 for other in queue.blockers(Some(slot), queue.waiters[position].mode, position) {
                     *checks = checks.checked_sub(1)?;
@@ -166,7 +166,8 @@ impl LockTable {
             }
             *checks = checks.checked_sub(until - from)?;
             for other in waiters.range(from..until) {
-                if other.requester != slot && !other.mode.is_compatible_with(mode) {
+                let is_blocked = other.requester != slot && !other.mode.is_compatible_with(mode);
+                if is_blocked && !other.is_left_out {
                     found.push(other.requester);
                 }
             }
@@ -200,7 +201,7 @@ impl LockTable {
 
     fn wait_between(&self, waiter: Slot, blocker: Slot) -> Option<(Slot, WaitId)> {
         let waits = self.requesters[waiter].waiting.iter();
-        let mut placed = waits.filter_map(|(_, wait)| Some((*wait, self.position_of(*wait)?)));
+        let mut placed = waits.filter_map(|(_, wait)| Some((*wait, self.edge_of(*wait)?)));
         let is_between = |at: Slot, position: usize| {
             let queue = &self.queues[at];
             let mode = queue.waiters[position].mode;
@@ -208,6 +209,11 @@ impl LockTable {
         };
         let found = placed.find(|(_, (at, position))| is_between(*at, *position));
         found.map(|(wait, (at, _))| (at, wait))
+    }
+
+    /// Like [`Self::position_of`], for a wait that is an edge of the graph.
+    fn edge_of(&self, wait: WaitId) -> Option<(Slot, usize)> {
+        self.position_of(wait).filter(|(at, place)| !self.queues[*at].waiters[*place].is_left_out)
     }
 
     /// The sort key for choosing victims, or `None` for a protected requester.

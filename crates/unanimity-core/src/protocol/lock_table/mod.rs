@@ -32,7 +32,7 @@
 //!
 //! - The holders of a resource are compatible or belong to the same requester.
 //! - A request waits only if a holder or an earlier request blocks it.
-//! - No cycle of waits has an unprotected member.
+//! - No cycle of waits has an unprotected member, unless `submissions` leaves out one of its waits.
 //! - Resources and requesters with no locks and no waits are removed.
 
 mod acquire;
@@ -151,6 +151,9 @@ pub struct LockTable {
     /// Whether a wait is placed directly behind an equal wait of its requester.
     #[serde(skip, default = "always")]
     pub(super) groups_repeats: bool,
+    /// Whether a claim records its submission.
+    #[serde(skip, default = "always")]
+    pub(super) knows_submissions: bool,
 }
 
 fn always() -> bool {
@@ -172,6 +175,7 @@ impl LockTable {
             taken: 0,
             detects_deadlocks: true,
             groups_repeats: true,
+            knows_submissions: true,
         }
     }
 

@@ -22,6 +22,9 @@ pub(super) struct Holder {
     pub(super) mode: LockMode,
     pub(super) since: Timestamp,
     pub(super) until: Option<Timestamp>,
+    /// See `submissions`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) submission: Option<Timestamp>,
 }
 
 /// A waiter's rank: upgrades come first, and ties are broken by request order.
@@ -44,6 +47,12 @@ pub(super) struct Waiter {
     pub(super) since: Timestamp,
     pub(super) until: Option<Timestamp>,
     pub(super) lease: Option<Duration>,
+    /// See `submissions`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) submission: Option<Timestamp>,
+    /// Whether the search for deadlocks ignores this wait.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_left_out: bool,
 }
 
 /// The number of holders or waiters in each mode.

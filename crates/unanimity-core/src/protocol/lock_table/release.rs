@@ -98,7 +98,7 @@ impl LockTable {
         let holder = &queue.holders[queue.holder_at(token)?];
         let (slot, lease) = (holder.requester, holder.until.map(|until| until.since(now)));
         // Add the new grant first, so that the registry records are not freed.
-        let grant = self.add_holder(now, (at, slot), mode, lease);
+        let grant = self.add_holder(now, (at, slot), mode, lease, holder.submission);
         self.remove_holder(at, token);
         self.grant_waiters(now, at, effects);
         Some(grant)
@@ -276,7 +276,7 @@ impl LockTable {
         // this queue.
         let mut blocked = [false; LockMode::ALL.len()];
         while let Some(waiter) = self.queues[at].waiters.get(position) {
-            let Waiter { wait, requester, mode, lease, .. } = *waiter;
+            let Waiter { wait, requester, mode, lease, submission, .. } = *waiter;
             let queue = &self.queues[at];
             if blocked[mode as usize]
                 || queue.blockers(Some(requester), mode, position).next().is_some()
@@ -293,7 +293,7 @@ impl LockTable {
                 self.record(Rule::GrantedFromQueue, State::Waiting);
                 // Add the grant before removing the wait, so that the registry records are not
                 // freed.
-                let grant = self.add_holder(now, (at, requester), mode, lease);
+                let grant = self.add_holder(now, (at, requester), mode, lease, submission);
                 self.remove_waiter(at, position);
                 effects.push(Effect::Granted { wait, grant });
             }

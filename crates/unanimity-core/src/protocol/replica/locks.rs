@@ -127,6 +127,7 @@ impl Locks {
     /// Prepares the table for the log entry at this index.
     pub(super) fn begin(&mut self, index: u64, rules: Rules, mut step: Step<'_>) {
         self.table.groups_repeats = rules >= Rules::REPEATED_WAITS;
+        self.table.knows_submissions = rules >= Rules::SUBMISSIONS;
         self.table.raise_tokens(index);
         if self.table_waits.len() != self.requests.len() {
             let table_waits =

@@ -43,6 +43,8 @@ impl Rules {
     pub const LOCK_OWNERS: Self = Self(10);
     /// A workflow run that was removed cannot begin a call.
     pub const REMOVED_RUNS: Self = Self(11);
+    /// The wait of a repeat closes no cycle through the locks of its original.
+    pub const SUBMISSIONS: Self = Self(11);
     /// The latest version. It rises with the generation, so that no earlier one reads a backup.
     pub const LATEST: Self = Self(11);
 

@@ -223,14 +223,14 @@ async fn detect(
     session: i64,
 ) -> Result<(), QueryError> {
     // A transaction holds up the other users of a shared connection, and cycles are rare.
-    if query::snapshot(&query::lasting_claims(connection).await?).cycles().is_empty() {
+    if query::cycles(&query::lasting_claims(connection).await?).is_empty() {
         return Ok(());
     }
     let connection = &connection.separate();
     for _ in 0..CYCLES_MAX {
         connection.begin(DETECT).await?;
         let claims = query::lasting_claims(connection).await?;
-        let cycles = query::snapshot(&claims).cycles();
+        let cycles = query::cycles(&claims);
         let now = timestamp(SystemTime::now());
         let Some(deadlock) = cycles.into_iter().find_map(|cycle| cycle.deadlock(now)) else {
             return connection.commit().await;

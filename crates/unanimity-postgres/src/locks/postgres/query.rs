@@ -20,9 +20,11 @@ use crate::locks::{
     LockError, LockId, LockInfo, LockMode, Owner, RequesterId, ResourceId, WaitForGraph,
 };
 use crate::protocol::claim::Claim;
+use crate::protocol::deadlock::Cycle;
 use crate::protocol::lock_client::Standing;
 use crate::protocol::lock_table::owners::{Namesakes, name_of};
 use crate::protocol::snapshot::Snapshot;
+use crate::protocol::submissions::{Submissions, submission_of};
 
 const RENEW: &str = "UPDATE distributed_locks SET renewed_at = clock_timestamp(), \
      expires_at = clock_timestamp() + $2::bigint * interval '1 microsecond' \
@@ -252,15 +254,30 @@ fn by_holders(rows: &[Row]) -> impl Iterator<Item = LockRow<'_>> {
 }
 
 /// Builds the queues from the rows of [`waited_claims`].
-pub(super) fn snapshot(rows: &[Row]) -> Snapshot {
+fn snapshot<'a>(rows: impl Iterator<Item = &'a LockRow<'a>>) -> Snapshot {
     let mut snapshot = Snapshot::default();
-    for row in by_holders(rows) {
-        snapshot.add(&row.info.resource, row.claim, row.info.lock_id.is_none());
+    for row in rows {
+        snapshot.add(&row.info.resource, row.claim.clone(), row.info.lock_id.is_none());
     }
     snapshot
 }
 
-/// The names of the waits of a holder in [`snapshot`], or `None` if its name identifies them.
+/// The deadlocks among the rows of [`lasting_claims`].
+pub(super) fn cycles(rows: &[Row]) -> Vec<Cycle> {
+    let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
+    let by = |row: &LockRow<'_>| submission_of(row.owner, row.claim.working_since);
+    let mut submissions = Submissions::default();
+    for row in &rows {
+        submissions.add(&row.claim.requester, &row.info.resource, by(row));
+    }
+    let counts = |row: &&LockRow<'_>| {
+        row.info.lock_id.is_some()
+            || !submissions.is_left_out(&row.claim.requester, by(row), row.claim.is_protected)
+    };
+    snapshot(rows.iter().filter(counts)).cycles()
+}
+
+/// The names of the waits of a holder in [`cycles`], or `None` if its name identifies them.
 pub(super) fn waits_of<'a>(rows: &'a [Row], holder: &RequesterId) -> Option<Vec<&'a str>> {
     let name = name_of(holder);
     let named = by_holders(rows).filter(|row| row.info.requester == name);
@@ -270,7 +287,8 @@ pub(super) fn waits_of<'a>(rows: &'a [Row], holder: &RequesterId) -> Option<Vec<
 
 fn wait_for(rows: &[Row]) -> WaitForGraph {
     let mut graph = WaitForGraph::new();
-    for (waiter, blockers) in snapshot(rows).edges() {
+    let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
+    for (waiter, blockers) in snapshot(rows.iter()).edges() {
         graph.entry(name_of(&waiter)).or_default().extend(blockers.iter().map(name_of));
     }
     for blockers in graph.values_mut() {

@@ -16,9 +16,11 @@ use super::path::{container_name, resource_of};
 use super::queue::{Queue, QueueEntry};
 use crate::locks::WaitForGraph;
 use crate::model::lock::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
+use crate::model::time::Timestamp;
 use crate::protocol::claim::Claim;
 use crate::protocol::deadlock::{WaitGraph, blockers_per_waiter};
 use crate::protocol::lock_table::owners::Namesakes;
+use crate::protocol::submissions::{Submissions, submission_of};
 
 use super::node_data::{Details, times, token_of};
 use super::options::Server;
@@ -275,6 +277,11 @@ impl QueueSnapshot {
         })
     }
 
+    fn submission(&self, index: usize) -> Option<Timestamp> {
+        let owner = self.queue.entries()[index].name.owner();
+        submission_of(owner, self.details.get(&index)?.0.working_since)
+    }
+
     /// All (waiter, blocker) pairs among the entries whose data is known.
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + '_ {
         let waiting = self.details.range(self.queue.granted()..);
@@ -315,15 +322,25 @@ fn namesakes_in(snapshots: &[QueueSnapshot]) -> Namesakes {
 /// Builds the wait-for graph of the holders, restricted to the edges in `confirmed` if given.
 pub(super) fn graph(snapshots: &[QueueSnapshot], confirmed: Option<&BTreeSet<Edge>>) -> WaitGraph {
     let (mut graph, mut namesakes) = (WaitGraph::default(), namesakes_in(snapshots));
+    let mut submissions = Submissions::default();
+    for snapshot in snapshots {
+        for at in snapshot.details.keys() {
+            if let Some(holder) = snapshot.holder(*at, &mut namesakes) {
+                submissions.add(&holder, &snapshot.resource, snapshot.submission(*at));
+            }
+        }
+    }
     for snapshot in snapshots {
         for (waiter, blocker) in snapshot.pairs() {
+            let by = snapshot.submission(waiter);
             let is_confirmed =
                 confirmed.is_none_or(|edges| edges.contains(&snapshot.edge(waiter, blocker)));
             if let (true, Some(ahead), Some(behind)) = (
                 is_confirmed,
                 snapshot.claim(blocker, &mut namesakes),
                 snapshot.claim(waiter, &mut namesakes),
-            ) {
+            ) && !submissions.is_left_out(&behind.requester, by, behind.is_protected)
+            {
                 graph.add_resource(&snapshot.resource, &[ahead, behind]);
             }
         }

@@ -1,0 +1,100 @@
+//! Finds the waits of a coordination that are no edges of the wait-for graph.
+//!
+//! All submissions of one id are one holder, so that a repeat does not wait for its original. But
+//! they do not wait for each other either: the original releases its locks whether or not a repeat
+//! gets its own. A change that has released some of its keys, or a batch that has yet to withdraw
+//! its later requests, would close a cycle through the repeat's wait that is no deadlock.
+//!
+//! The claims of one submission have the same `working_since`. Invariant: only an unprotected wait
+//! is left out. It has a timeout, which ends a real deadlock through it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::lock_block::is_guard;
+use crate::model::lock::{Owner, RequesterId, ResourceId};
+use crate::model::time::Timestamp;
+
+/// Identifies the submission behind a claim, or `None` if its owner is no coordination.
+pub fn submission_of(owner: Option<Owner>, working_since: Timestamp) -> Option<Timestamp> {
+    matches!(owner, Some(Owner::Journal(_))).then_some(working_since)
+}
+
+/// The submissions that hold or wait for each resource of each holder.
+#[derive(Debug, Default)]
+pub struct Submissions<'a> {
+    claims: BTreeMap<RequesterId, BTreeMap<&'a ResourceId, BTreeSet<Timestamp>>>,
+}
+
+impl<'a> Submissions<'a> {
+    /// Adds a lock or a wait. A guard is ignored, because it blocks no request.
+    pub fn add(&mut self, holder: &RequesterId, resource: &'a ResourceId, by: Option<Timestamp>) {
+        if let Some(by) = by.filter(|_| !is_guard(resource.as_str())) {
+            self.claims.entry(holder.clone()).or_default().entry(resource).or_default().insert(by);
+        }
+    }
+
+    /// Whether a wait is left out, because its holder has claims that only other submissions need.
+    pub fn is_left_out(
+        &self,
+        holder: &RequesterId,
+        by: Option<Timestamp>,
+        protected: bool,
+    ) -> bool {
+        let (Some(by), Some(claims)) = (by, self.claims.get(holder)) else { return false };
+        !protected && claims.values().any(|submissions| !submissions.contains(&by))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::lock::{LockMode, WaitId};
+    use crate::protocol::lock_table::{AcquireRequest, Effect, LockTable};
+
+    /// Whether the table finds a deadlock. Each request is `<name><working_since>:<resource>`. A
+    /// capital name is a caller's, and `!` marks a protected request.
+    fn has_deadlock(requests: &str) -> bool {
+        let (mut table, mut effects) = (LockTable::new(10, 1), Vec::new());
+        for (wait, text) in (1..).zip(requests.split_whitespace()) {
+            let is_caller = text.starts_with(char::is_uppercase);
+            let request = AcquireRequest {
+                resource: &ResourceId::new(&text[3..4]).unwrap(),
+                mode: LockMode::Exclusive,
+                requester: &RequesterId::new(&text[..1]).unwrap(),
+                owner: Some(if is_caller { Owner::Caller(1) } else { Owner::Journal(1) }),
+                timeout: None,
+                lease: None,
+                working_since: Timestamp(text[1..2].parse().unwrap()),
+                is_protected: text.ends_with('!'),
+            };
+            table.acquire(Timestamp(0), WaitId(wait), &request, &mut effects);
+            table = serde_json::from_str(&serde_json::to_string(&table).unwrap()).unwrap();
+        }
+        effects.iter().any(|it| matches!(it, Effect::Deadlock(_)))
+    }
+
+    #[test]
+    fn a_repeat_closes_no_cycle_through_the_claims_of_its_original() {
+        for requests in [
+            "a1:w b2:e b2:w a3:e",
+            "a1:w b2:e a3:e b2:w",
+            "a3:w b2:e b2:w a1:e",
+            "c0:w a1:w b2:e b2:w a3:e",
+        ] {
+            assert!(!has_deadlock(requests), "{requests}");
+        }
+    }
+
+    #[test]
+    fn other_cycles_are_deadlocks() {
+        for requests in [
+            "a1:w b2:e b2:w a1:e",
+            "a1:w a3:w b2:e b2:w a3:e",
+            "a1:w b2:e b2:w a3:e!",
+            "A1:w b2:e b2:w A3:e",
+            "a1:w b2:e a3:e b2:w a1:e",
+        ] {
+            assert!(has_deadlock(requests), "{requests}");
+        }
+    }
+}
