@@ -316,7 +316,7 @@ def upgrade(fleet: Fleet) -> None:
         talk(fleet, node)
     end_chat(fleet, "chat-0")
     for node in NODES:
-        fleet.stop(node, kill=next(fleet.kills))
+        fleet.stop(node, kill=fleet.release == LAST or next(fleet.kills))
     migrations = {shop.a: ["--tables", "stores"]}
     if shop.journal.startswith("postgres"):
         migrations["postgres"] = []
