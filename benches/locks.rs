@@ -102,6 +102,7 @@ fn table_request(request: &LockRequest) -> AcquireRequest<'_> {
         lease: request.lease,
         working_since: request.working_since.unwrap_or(Timestamp(0)),
         is_protected: request.is_protected,
+        submission: None,
         owner: None,
     }
 }

@@ -76,6 +76,7 @@ impl NearlyClosed {
             lease: None,
             working_since: NOW,
             is_protected: false,
+            submission: None,
             owner: None,
         };
         let mut effects = Vec::new();

@@ -88,7 +88,6 @@ pub mod stepping_aside;
 mod steps;
 pub mod store_identity;
 pub mod stored;
-pub mod submissions;
 pub mod table;
 pub mod token_floor;
 pub mod two_phase;

@@ -37,6 +37,7 @@ fn row(held: &[LockMode]) -> Result<MatrixRow, IdError> {
         lease: None,
         working_since: Timestamp(0),
         is_protected: false,
+        submission: None,
         owner: None,
     };
     let is_granted = |mode: &LockMode| {

@@ -28,6 +28,7 @@ use crate::base::sync::{join_unless_current, lock};
 use crate::base::tasks::spawn_thread;
 use crate::model::lock::LockMode;
 use crate::model::time::Timestamp;
+use crate::protocol::lock_table::submissions::submission_of;
 use crate::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
 
 /// The default limit on waiting requests.
@@ -158,6 +159,7 @@ impl Drop for LocalLockManager {
 }
 
 fn table_request(request: &LockRequest, now: Timestamp) -> AcquireRequest<'_> {
+    let working_since = request.working_since.unwrap_or(now);
     AcquireRequest {
         resource: &request.resource,
         mode: request.mode,
@@ -165,8 +167,9 @@ fn table_request(request: &LockRequest, now: Timestamp) -> AcquireRequest<'_> {
         owner: request.owner,
         timeout: request.timeout,
         lease: request.lease,
-        working_since: request.working_since.unwrap_or(now),
+        working_since,
         is_protected: request.is_protected,
+        submission: submission_of(&request.requester, request.coordination.as_ref(), working_since),
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::owners::Match;
 use super::queue::{Holder, OwnLock, Rank, Waiter};
 use super::registry::Slot;
+use super::submissions::Submissions;
 use super::{AcquireRequest, Answer, Effect, LockTable, Rule, State, Timer};
 use crate::model::lock::{Grant, LockError, LockId, LockMode, Owner, WaitId, ZERO_LEASE};
 use crate::model::time::Timestamp;
-use crate::protocol::submissions::{Submissions, submission_of};
 
 /// The result of checking a request against the queue.
 enum Verdict {
@@ -225,7 +225,7 @@ impl LockTable {
     }
 
     fn submission(&self, request: &AcquireRequest<'_>) -> Option<Timestamp> {
-        submission_of(request.owner, request.working_since).filter(|_| self.knows_submissions)
+        request.submission.filter(|_| self.knows_submissions)
     }
 
     /// Whether the wait of a request is no edge of the wait-for graph.

@@ -244,6 +244,7 @@ mod tests {
                 lease: None,
                 working_since: Timestamp(i64::try_from(number).unwrap()),
                 is_protected: false,
+                submission: None,
                 owner: None,
             };
             let wait = WaitId(u64::try_from(number).unwrap());

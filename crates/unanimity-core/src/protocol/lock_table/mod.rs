@@ -44,6 +44,7 @@ mod registry;
 mod release;
 mod rules;
 mod status;
+pub mod submissions;
 
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
@@ -81,6 +82,8 @@ pub struct AcquireRequest<'a> {
     pub working_since: Timestamp,
     /// Whether the requester is exempt from being a deadlock victim.
     pub is_protected: bool,
+    /// See [`submissions::submission_of`].
+    pub submission: Option<Timestamp>,
 }
 
 /// The immediate response to a request.

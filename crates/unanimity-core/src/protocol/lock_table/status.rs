@@ -146,6 +146,7 @@ mod tests {
                     lease: None,
                     working_since: Timestamp(0),
                     is_protected: false,
+                    submission: None,
                     owner: None,
                 };
                 table.acquire(Timestamp(0), WaitId(number), &request, &mut Vec::new());

@@ -21,6 +21,7 @@ use crate::model::lock::{
     Grant, LockError, LockId, LockMode, Owner, RequesterId, ResourceId, WaitId,
 };
 use crate::model::time::Timestamp;
+use crate::protocol::lock_table::submissions::submission_of;
 use crate::protocol::lock_table::{self, AcquireRequest, LockTable};
 use crate::protocol::restore::restored_position;
 
@@ -467,6 +468,11 @@ fn table_request(request: &LockRequest, at: usize, now: Timestamp) -> AcquireReq
         lease: request.lease.filter(Duration::is_zero),
         working_since: request.working_since,
         is_protected: request.is_protected,
+        submission: submission_of(
+            &request.requester,
+            request.coordination.as_ref(),
+            request.working_since,
+        ),
     }
 }
 

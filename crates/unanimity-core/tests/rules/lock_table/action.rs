@@ -172,6 +172,7 @@ impl RealTable {
             lease: lease.map(Duration::from_millis),
             working_since: Timestamp(i64::try_from(who).expect("is small")),
             is_protected: self.protected.contains(&who),
+            submission: None,
             owner: None,
         };
         // A later effect needs the requester of this number.

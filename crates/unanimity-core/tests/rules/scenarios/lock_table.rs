@@ -237,6 +237,7 @@ fn request_of<'a>(
         lease: None,
         working_since: Timestamp(0),
         is_protected: false,
+        submission: None,
         owner: None,
     }
 }

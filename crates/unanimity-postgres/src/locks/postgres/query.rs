@@ -19,12 +19,14 @@ use crate::locks::client::Wire;
 use crate::locks::{
     LockError, LockId, LockInfo, LockMode, Owner, RequesterId, ResourceId, WaitForGraph,
 };
+use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
 use crate::protocol::claim::Claim;
 use crate::protocol::deadlock::Cycle;
 use crate::protocol::lock_client::Standing;
 use crate::protocol::lock_table::owners::{Namesakes, name_of};
+use crate::protocol::lock_table::submissions::{Submissions, submission_of};
 use crate::protocol::snapshot::Snapshot;
-use crate::protocol::submissions::{Submissions, submission_of};
 
 const RENEW: &str = "UPDATE distributed_locks SET renewed_at = clock_timestamp(), \
      expires_at = clock_timestamp() + $2::bigint * interval '1 microsecond' \
@@ -44,18 +46,19 @@ const CLAIMS: &str = "\
      SELECT c.resource_id, c.lock_type, c.requester, c.token, c.since, \
         CASE WHEN c.until < '9999-12-31 00:00:00+00' THEN c.until END AS until, \
         c.working_since, c.is_protected, c.wait_id, \
-        (SELECT to_regprocedure('unanimity_lock_rivals(text, text)') IS NOT NULL), c.lock_id \
+        (SELECT to_regprocedure('unanimity_lock_rivals(text, text)') IS NOT NULL), c.lock_id, \
+        c.coordination_id \
         FROM ( \
         SELECT d.resource_id, d.lock_type, d.holder_id AS requester, d.fencing_token AS token, \
             d.acquired_at AS since, d.expires_at AS until, d.working_since, d.is_protected, \
-            0 AS part, d.fencing_token AS place, d.wait_id, d.lock_id \
+            0 AS part, d.fencing_token AS place, d.wait_id, d.lock_id, d.coordination_id \
         FROM distributed_locks d WHERE d.expires_at > clock_timestamp() \
         UNION ALL SELECT q.resource_id, q.lock_type, q.requester_id, NULL, q.requested_at, \
             q.timeout_at, q.working_since, q.is_protected, \
             CASE WHEN (SELECT to_regprocedure('unanimity_lock_revision()') IS NOT NULL) \
             OR EXISTS (SELECT FROM distributed_locks o WHERE \
                 o.resource_id = q.resource_id AND o.holder_id = q.requester_id) \
-            THEN 1 ELSE 2 END, q.position_in_queue, q.wait_id, NULL \
+            THEN 1 ELSE 2 END, q.position_in_queue, q.wait_id, NULL, q.coordination_id \
         FROM lock_wait_queue q WHERE q.deadlock IS NULL \
      ) AS c WHERE ";
 
@@ -69,6 +72,7 @@ struct LockRow<'a> {
     wait: &'a str,
     /// `None` if the server's functions ignore owners.
     owner: Option<Owner>,
+    submission: Option<Timestamp>,
 }
 
 /// Runs a query. On failure, returns the query along with the error.
@@ -265,14 +269,17 @@ fn snapshot<'a>(rows: impl Iterator<Item = &'a LockRow<'a>>) -> Snapshot {
 /// The deadlocks among the rows of [`lasting_claims`].
 pub(super) fn cycles(rows: &[Row]) -> Vec<Cycle> {
     let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
-    let by = |row: &LockRow<'_>| submission_of(row.owner, row.claim.working_since);
     let mut submissions = Submissions::default();
     for row in &rows {
-        submissions.add(&row.claim.requester, &row.info.resource, by(row));
+        submissions.add(&row.claim.requester, &row.info.resource, row.submission);
     }
     let counts = |row: &&LockRow<'_>| {
         row.info.lock_id.is_some()
-            || !submissions.is_left_out(&row.claim.requester, by(row), row.claim.is_protected)
+            || !submissions.is_left_out(
+                &row.claim.requester,
+                row.submission,
+                row.claim.is_protected,
+            )
     };
     snapshot(rows.iter().filter(counts)).cycles()
 }
@@ -322,7 +329,9 @@ fn lock_row(row: &Row) -> Option<LockRow<'_>> {
     };
     let (wait, knows_owners): (&str, bool) = (row.get(8), row.get(9));
     let owner = wait.split(['#', '@']).nth(1).filter(|_| knows_owners).and_then(Owner::parse);
-    Some(LockRow { info, claim, wait, owner })
+    let coordination = row.get::<_, Option<&str>>(11).and_then(|id| CoordinationId::new(id).ok());
+    let submission = submission_of(&info.requester, coordination.as_ref(), claim.working_since);
+    Some(LockRow { info, claim, wait, owner, submission })
 }
 
 fn with_positions(mut infos: Vec<LockInfo>) -> Vec<LockInfo> {

@@ -20,7 +20,7 @@ use crate::model::time::Timestamp;
 use crate::protocol::claim::Claim;
 use crate::protocol::deadlock::{WaitGraph, blockers_per_waiter};
 use crate::protocol::lock_table::owners::Namesakes;
-use crate::protocol::submissions::{Submissions, submission_of};
+use crate::protocol::lock_table::submissions::{Submissions, submission_of};
 
 use super::node_data::{Details, times, token_of};
 use super::options::Server;
@@ -278,8 +278,8 @@ impl QueueSnapshot {
     }
 
     fn submission(&self, index: usize) -> Option<Timestamp> {
-        let owner = self.queue.entries()[index].name.owner();
-        submission_of(owner, self.details.get(&index)?.0.working_since)
+        let (details, _) = self.details.get(&index)?;
+        submission_of(&details.requester, details.coordination.as_ref(), details.working_since)
     }
 
     /// All (waiter, blocker) pairs among the entries whose data is known.

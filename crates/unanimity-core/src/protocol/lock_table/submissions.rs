@@ -10,13 +10,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lock_block::is_guard;
-use crate::model::lock::{Owner, RequesterId, ResourceId};
+use crate::model::ids::CoordinationId;
+use crate::model::lock::{RequesterId, ResourceId};
 use crate::model::time::Timestamp;
+use crate::protocol::lock_block::is_guard;
 
-/// Identifies the submission behind a claim, or `None` if its owner is no coordination.
-pub fn submission_of(owner: Option<Owner>, working_since: Timestamp) -> Option<Timestamp> {
-    matches!(owner, Some(Owner::Journal(_))).then_some(working_since)
+/// Identifies the submission behind a claim. `None` unless a coordination has made the claim under
+/// its own id: a block's `tx.lock` has that name too, but each of its calls has another time.
+pub fn submission_of(
+    requester: &RequesterId,
+    coordination: Option<&CoordinationId>,
+    working_since: Timestamp,
+) -> Option<Timestamp> {
+    coordination.filter(|id| id.as_str() == requester.as_str()).map(|_| working_since)
 }
 
 /// The submissions that hold or wait for each resource of each holder.
@@ -48,23 +54,26 @@ impl<'a> Submissions<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::lock::{LockMode, WaitId};
+    use crate::model::lock::{LockMode, Owner, WaitId};
     use crate::protocol::lock_table::{AcquireRequest, Effect, LockTable};
 
     /// Whether the table finds a deadlock. Each request is `<name><working_since>:<resource>`. A
-    /// capital name is a caller's, and `!` marks a protected request.
+    /// `?` marks the request of a block, and `!` a protected one.
     fn has_deadlock(requests: &str) -> bool {
         let (mut table, mut effects) = (LockTable::new(10, 1), Vec::new());
         for (wait, text) in (1..).zip(requests.split_whitespace()) {
-            let is_caller = text.starts_with(char::is_uppercase);
+            let requester = RequesterId::new(&text[..1]).unwrap();
+            let id = CoordinationId::new(&text[..1]).ok().filter(|_| !text.ends_with('?'));
+            let working_since = Timestamp(text[1..2].parse().unwrap());
             let request = AcquireRequest {
                 resource: &ResourceId::new(&text[3..4]).unwrap(),
                 mode: LockMode::Exclusive,
-                requester: &RequesterId::new(&text[..1]).unwrap(),
-                owner: Some(if is_caller { Owner::Caller(1) } else { Owner::Journal(1) }),
+                requester: &requester,
+                owner: Some(Owner::Journal(1)),
                 timeout: None,
                 lease: None,
-                working_since: Timestamp(text[1..2].parse().unwrap()),
+                working_since,
+                submission: submission_of(&requester, id.as_ref(), working_since),
                 is_protected: text.ends_with('!'),
             };
             table.acquire(Timestamp(0), WaitId(wait), &request, &mut effects);
@@ -91,7 +100,8 @@ mod tests {
             "a1:w b2:e b2:w a1:e",
             "a1:w a3:w b2:e b2:w a3:e",
             "a1:w b2:e b2:w a3:e!",
-            "A1:w b2:e b2:w A3:e",
+            "a1:w? b2:e b2:w a3:e?",
+            "a1:w? b2:e b2:w a3:e",
             "a1:w b2:e a3:e b2:w a1:e",
         ] {
             assert!(has_deadlock(requests), "{requests}");
