@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from typing import Any
 
 import asyncpg
@@ -131,16 +132,21 @@ async def _(world: World) -> None:
         settings = {**_in_database(cluster, database), "performance": {"batch_timeout_ms": wait}}
 
         async def has_end(database: str = database) -> bool:
-            text = "SELECT completed_at IS NOT NULL FROM coordination_transactions"
+            text = "SELECT bool_and(completed_at IS NOT NULL) FROM coordination_transactions"
             return await asyncio.to_thread(cluster.query, database, text) == [["t"]]
 
         async with world.service(settings, {"left": Ledger("left")}) as service:
-            await service.coordinate_transaction(request("t1", "left"))
+
+            async def holds_back(service=service, has_end=has_end) -> bool:
+                await service.coordinate_transaction(request(uuid.uuid4().hex, "left"))
+                return not await has_end()
+
             if is_ended:
+                await service.coordinate_transaction(request("t1", "left"))
                 await until(has_end, "the end was written by itself")
             else:
-                # No caller waits for the end record, so it is held back for the next batch.
-                assert not await has_end()
+                # The reads of a service that has just started write the waiting records first.
+                await until(holds_back, "an end that no caller waits for is held back")
         assert await has_end()
 
 
