@@ -34,7 +34,8 @@ RELEASED = {
     "unanimity_journal_schema": "tests/python/support/samples/postgres-journal-1.sql",
     "unanimity_bus_schema": "tests/python/support/samples/postgres-bus-1.sql",
 }
-CHANGED = {"distributed_locks", "journal_instances", "bus_lines"}
+# The change of the bus does not wait for a reader.
+CHANGED = {"distributed_locks", "journal_instances"}
 
 
 def cli(*arguments: str) -> tuple[int, str, str]:
@@ -85,10 +86,15 @@ async def serve(dsn: str, id: str) -> None:
     """Start a service that uses everything in the database, and let it work."""
     bus = PostgresEventBus(dsn)
     stores = {"shop": PostgresStore(dsn, "shop")}
-    async with CoordinationService(stores, journal=dsn, event_bus=bus) as service:
+    service = CoordinationService(stores, journal=dsn, event_bus=bus)
+    try:
+        await service.start()
         await commit(service, id)
         await hear(bus, f"event of {id}")
-    await bus.close()
+    finally:
+        # Also after a failed start, because its lock manager would go on to migrate its tables.
+        await service.close()
+        await bus.close()
 
 
 class View:
@@ -135,8 +141,9 @@ def test_a_migration_gives_up_while_somebody_reads_all_tables(
         assert code == 1 and "is in use by a long-running transaction" in err
         code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
         assert code == 0 and "schema version 1" in out, out
-    changed = {table for table, state in tables(dsn).items() if state == "changed"}
-    assert changed >= CHANGED
+    states = tables(dsn)
+    assert {table for table, state in states.items() if state == "changed"} >= CHANGED
+    assert states["bus_lines"] == "up to date"
     store = ("--store", f"shop=postgres:{dsn}")
     assert tables(dsn, *store)["unanimity_outbox"] == "changed"
     assert set(tables(dsn, *store).values()) == {"up to date"}
