@@ -129,12 +129,12 @@ def acknowledge(id: str) -> None:
 
 
 def plant(bug: str) -> None:
-    from unanimity._coordination import block_requests, service
+    from unanimity._coordination import block_requests
 
     if bug == "does not wait":
         block_requests.Guard.earlier_requests = lambda *_: asyncio.sleep(0, [])
     elif bug == "does not ask":
-        service.locks_to_confirm = list
+        block_requests.locks_to_confirm = list
 
 
 async def main(name: str, folder: str, options: str, bug: str = "") -> None:
