@@ -61,11 +61,11 @@ def report_store_error(
     if isinstance(error, AbandonedStep):
         return False, f"{type(error).__name__}: {error}", ""
     span = None if traced is None else traced.get(CALL_SPAN)
-    if step is not None and step[2] > 1 and is_outage(error):
-        report = reused_report(error, partial(report_of, error))
-    else:
-        # Only the tracebacks of steps are recorded.
-        report = report_of(error, is_brief=step is None and span is None)
+    # Only the tracebacks of steps are recorded.
+    is_brief = step is None and span is None
+    build = partial(report_of, error, is_brief=is_brief)
+    is_repeated = (is_brief or (step is not None and step[2] > 1)) and is_outage(error)
+    report = reused_report(error, build, is_brief=is_brief) if is_repeated else build()
     if span is not None:
         report.add_to(span)
     is_logged = isinstance(error, (Exception, SystemExit)) and not is_permanent(error)

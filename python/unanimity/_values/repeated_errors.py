@@ -22,13 +22,16 @@ _NO_ERROR = Exception()
 _reports: dict[object, tuple[float, Report]] = {}
 
 
-def reused_report(error: BaseException, build: Callable[[], Report]) -> Report:
+def reused_report(
+    error: BaseException, build: Callable[[], Report], *, is_brief: bool = False
+) -> Report:
     """Return the report of an equal error that was just raised, or else call `build`."""
-    key, now = _appearance_of(error), monotonic()
+    appearance, now = _appearance_of(error), monotonic()
+    key = appearance, is_brief
     if (known := _reports.get(key)) is not None and now < known[0] + _REUSE_SECONDS:
         return replace(known[1], error=error)
     report = build()
-    if key is not None and report.error is error:
+    if appearance is not None and report.error is error:
         if len(_reports) >= _REPORTS_MAX:
             _reports.clear()
         _reports[key] = now, replace(report, error=_NO_ERROR)

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 
 import forked
+import ledger
 import unanimity
 from servers.journal_databases import journal_database
 from servers.lock_backends import fresh, make_manager
@@ -545,6 +546,25 @@ async def test_the_retries_of_an_outage_format_no_further_tracebacks(monkeypatch
             for key in range(10):
                 tx.add("index", "put", key=str(key))
     assert len(calls) == 40 and len(formatted) <= 12
+
+
+async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(monkeypatch):
+    searched, find = [], tracebacks._Formatter.find_secrets
+    monkeypatch.setattr(
+        tracebacks._Formatter, "find_secrets", lambda *it: searched.append(1) or find(*it)
+    )
+    monkeypatch.setattr("unanimity._values.repeated_errors._REUSE_SECONDS", PATIENCE)
+
+    class Down(ledger.Ledger):
+        async def prepare_transaction(self, request):
+            raise ConnectionError("the ledger is down")
+
+    async with CoordinationService({"left": Down("left")}, journal="memory:") as service:
+        for number in range(20):
+            result = await service.coordinate_transaction(ledger.request(f"t{number}", "left"))
+            assert "ConnectionError: the ledger is down" in result.error_message
+    # The second search is for the traceback in the log.
+    assert len(searched) <= 2
 
 
 @rule("an event's type has no handler any more", "a bus without a service", long=True)
