@@ -7,17 +7,25 @@ import logging
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import forked
 from ledger import Ledger, request
+from operating.metric_readings import Reading
 from suite import SUPPORT
-from unanimity import CommitResult, CoordinationRequest, CoordinationService
+from unanimity import (
+    CommitResult,
+    CoordinationRequest,
+    CoordinationService,
+    LocalLockManager,
+    PrometheusMetrics,
+)
 from unanimity.stores import MemoryStore
+from waiting import eventually
 
 Make = Callable[..., CoordinationService]
+ABORTS = "coordination_transactions_aborted_total"
 FORMAT = "%(levelname)s %(coordination_id)s %(store)s %(code)s %(message)s"
 
 
@@ -79,16 +87,9 @@ def test_warnings_and_alerts_are_printed_until_logging_is_configured(tmp_path: P
     )
 
 
-class Raises:
-    """A bus that makes the engine log one record for each event."""
-
-    async def publish_event(self, event: dict[str, Any]) -> None:
-        raise LookupError("a bus of the user's")
-
-
 def put(number: int) -> CoordinationRequest:
     operation = {"store": "left", "type": "put", "key": str(number), "value": 1}
-    return request(f"t{number}", "left", operations=[operation])
+    return request(f"t{number}", "left", operations=[operation], consistency_level="strong")
 
 
 @pytest.mark.long
@@ -96,24 +97,34 @@ def test_records_that_overflow_the_queue_are_dropped_and_counted(
     make_service: Make, caplog: pytest.LogCaptureFixture
 ) -> None:
     count = 4_600
-    many = {"performance": {"max_concurrent_coordinations": 2 * count}}
+    config = {
+        "performance": {"max_concurrent_coordinations": 2 * count},
+        "timeouts": {"lock_acquisition_timeout_seconds": 0.05},
+    }
 
     async def scenario() -> None:
-        service = make_service(
-            {"left": MemoryStore()},
-            journal="memory:",
-            event_bus=Raises(),
-            config=many,
-        )
-        async with service:
-            # All requests are submitted in one loop iteration, and all start events arrive in the
-            # next.
-            asked = [service.coordinate_transaction(put(number)) for number in range(count)]
-            assert all(result.success for result in await asyncio.gather(*asked))
+        locks, metrics = LocalLockManager(), PrometheusMetrics()
+        parts = {"journal": "memory:", "lock_manager": locks, "metrics_collector": metrics}
+        service = make_service({"left": MemoryStore()}, config=config, **parts)
 
-    asyncio.run(scenario())
+        def aborted() -> float:
+            values = Reading(metrics.render()).values.items()
+            return sum(it for (name, _), it in values if name == ABORTS)
+
+        async with locks, service:
+            await asyncio.create_task(locks.acquire_lock("left", "exclusive", "holder"))
+            asked = asyncio.gather(
+                *(service.coordinate_transaction(put(it)) for it in range(count))
+            )
+            await asyncio.sleep(0)
+            # The engine logs each lock timeout, and this loop takes no record in the meantime.
+            eventually(lambda: aborted() >= count)
+            assert {it.code for it in await asked} == {"transaction.aborted.lock_timeout"}
+
+    with caplog.at_level(logging.INFO, logger="unanimity.engine"):
+        asyncio.run(scenario())
     told = of_the_engine(caplog)
     dropped = [vars(record).get("unanimity_dropped", 0) for record in told]
     assert any(dropped)
-    # Each request has two events, and every missing record was counted as dropped.
-    assert len(told) - sum(map(bool, dropped)) + sum(dropped) >= 2 * count
+    # Each request has a record, and every missing record was counted as dropped.
+    assert len(told) - sum(map(bool, dropped)) + sum(dropped) >= count
