@@ -133,7 +133,8 @@ async def test_a_choreographed_saga_costs_little_more_with_twelve_services(serve
         front = CoordinationService({}, config=config, **settings[0])
         world.service = await world.enter_async_context(front)
         cost = await cost_of(world, server, "abz")
-    assert round(cost["commits"]) <= 26, cost
+    # The journal has 11, the locks 6, the messages 4, and their claims and acknowledgements 6.
+    assert round(cost["commits"]) <= 27, cost
     # If each message woke every service, there would be more than 48.
     assert cost["bus_turn"] <= 30, cost
 
