@@ -156,7 +156,8 @@ def test_text_aligns_left_and_numbers_right_in_a_notebook(tmp_path: Path) -> Non
     )
     html = shown_of("plain")["latency"].to_html()
     notebook = f'{theirs}<div class="jp-RenderedHTMLCommon">{html}</div>'
-    assert look(tmp_path, {"one": notebook})["aligned"] == ["left"] * 2 + ["right"] * 5
+    # One row for the type, and one for each of the store's three phases.
+    assert look(tmp_path, {"one": notebook})["aligned"] == (["left"] * 2 + ["right"] * 5) * 4
 
 
 @needs_chromium
