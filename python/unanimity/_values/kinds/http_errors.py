@@ -15,6 +15,7 @@ from time import monotonic
 from typing import Any
 
 from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
+from ..masking.frame_secrets import secrets_in_package
 from ..names import is_instance
 
 BODY_MAX = 64 << 10
@@ -41,6 +42,8 @@ def take_parts(
     The credentials that they contain are added to `secrets`.
     """
     taker, parts = _PartExtractor(secrets), {}
+    # This client removes the credentials from an error's request, but a response may repeat them.
+    secrets |= {(secret, True) for secret in secrets_in_package(error, "openai")}
     if is_instance(error, "urllib.error", "HTTPError"):
         parts[""] = taker.urllib_response(error)
         for name in ("fp", "file", "hdrs", "name", "delete", "_closer"):
