@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 from pathlib import Path
 
@@ -23,8 +24,8 @@ class Engine:
 
     name = "unanimity"
 
-    def __init__(self, journal: Path) -> None:
-        self.journal = journal
+    def __init__(self, folder: Path) -> None:
+        self.journals = (folder / f"journal-{number}.db" for number in itertools.count())
         self.outputs: list[str | BaseException] = []
 
     def durability(self) -> UnanimityDurability:
@@ -42,7 +43,8 @@ class Engine:
         return CoordinationService({}, journal=self.journal, workflows=[self.converse])
 
     async def run(self, agent: Agent[None, str], prompt: str) -> EngineRun:
-        self.agent = agent
+        # A test may run several agents, and each run stays open.
+        self.agent, self.journal = agent, next(self.journals)
         async with self.service() as service:
             run = await service.start_workflow(self.converse, prompt, id="run")
 
@@ -73,7 +75,7 @@ class Engine:
 class TestUnanimity(DurableEngineSuite):
     @pytest.fixture
     def engine(self, tmp_path: Path) -> Engine:
-        return Engine(tmp_path / "journal.db")
+        return Engine(tmp_path)
 
     @pytest.fixture
     def can_fork_mid_run(self) -> bool:
