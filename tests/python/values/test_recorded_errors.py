@@ -23,6 +23,7 @@ import pytest
 
 from unanimity import CoordinationService, durable
 from unanimity._engine import values_from_json, values_to_json
+from unanimity._values.tracebacks import report_of
 from unanimity._workflows.replay.error_policy import MISTAKES
 from unanimity._workflows.replay.recorded_values import error_from_record, record_of_error
 from unanimity.testing import memory_service
@@ -402,3 +403,17 @@ def test_errors_of_openai(url: str) -> None:
             assert got.response.json()["error"] == got.body
         for got in both_ways(lambda: client.models.retrieve("long")):
             assert got.response.status_code == 404
+
+
+@pytest.mark.long("clients")
+def test_only_the_credentials_that_openai_has_sent_are_masked(url: str) -> None:
+    import openai
+
+    transport = openai.DefaultHttpxClient(trust_env=False)
+    options = {"base_url": url, "default_headers": HEADERS, "http_client": transport}
+    with openai.OpenAI(api_key="unused", **options) as client:
+        # The response also has this string, which is no credential.
+        fields = {"extra_body": {"token": "request-7"}}
+        for got in both_ways(lambda: client.models.retrieve("a", **fields)):
+            assert got.request_id == "request-7"
+        assert SECRET not in report_of(raised_by(lambda: client.models.retrieve("a"))).message

@@ -12,10 +12,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
+from traceback import walk_tb
 from typing import Any
 
 from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
-from ..masking.frame_secrets import secrets_in_package
 from ..names import is_instance
 
 BODY_MAX = 64 << 10
@@ -42,8 +42,7 @@ def take_parts(
     The credentials that they contain are added to `secrets`.
     """
     taker, parts = _PartExtractor(secrets), {}
-    # This client removes the credentials from an error's request, but a response may repeat them.
-    secrets |= {(secret, True) for secret in secrets_in_package(error, "openai")}
+    taker.sent_by_openai(error)
     if is_instance(error, "urllib.error", "HTTPError"):
         parts[""] = taker.urllib_response(error)
         for name in ("fp", "file", "hdrs", "name", "delete", "_closer"):
@@ -67,6 +66,7 @@ def secrets_of(error: BaseException) -> set[str]:
     """Return the credentials of an error's request, without reading its response."""
     secrets: set[tuple[str, bool]] = set()
     taker = _PartExtractor(secrets)
+    taker.sent_by_openai(error)
     if is_instance(error, "urllib.error", "HTTPError"):
         taker.headers(vars(error).get("hdrs"), str(vars(error).get("url") or ""))
     for value in vars(error).values():
@@ -85,6 +85,16 @@ class _PartExtractor:
             if form in _EXTRACTORS:
                 return {"form": form, "package": package, **_EXTRACTORS[form](self, value)}
         return None
+
+    def sent_by_openai(self, error: BaseException) -> None:
+        """Collect the credentials of the requests that are still in this client's frames.
+
+        It removes them from the request of its error, but a response may repeat them.
+        """
+        for frame, _ in walk_tb(error.__traceback__):
+            if str(frame.f_globals.get("__name__")).startswith("openai."):
+                for value in list(frame.f_locals.values()):
+                    self.take(value)
 
     def headers(self, headers: Any, url: str = "") -> list[list[str]]:
         items = (

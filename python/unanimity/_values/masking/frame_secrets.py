@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
-from traceback import walk_tb
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 from urllib.parse import unquote
@@ -72,13 +71,6 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
             level = [searched[id(it)][1] for it in first]
     found.update(*(secrets_in_value(it, is_brief=True) for _, it in searched.values()))
     return _without_words(found)
-
-
-def secrets_in_package(error: BaseException, package: str) -> set[str]:
-    """Like `secrets_in_frames`, for the frames of one package in an error's traceback."""
-    frames = (frame for frame, _ in walk_tb(error.__traceback__))
-    own = [it for it in frames if str(it.f_globals.get("__name__")).startswith(f"{package}.")]
-    return secrets_in_frames(own) - {UNKNOWN}
 
 
 def _to_search(value: Any) -> dict[str, Any]:
