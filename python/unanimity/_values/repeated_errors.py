@@ -41,9 +41,10 @@ def reused_report(
 def _appearance_of(error: BaseException) -> object:
     """Return all that the traceback of an error shows, or None if that is not simple."""
     errors = linked_errors(error)
-    if any(is_group(it) or hasattr(it, "__notes__") for it in errors):
-        return None
     try:
+        # The `__getattr__` of an error may raise anything.
+        if any(is_group(it) or hasattr(it, "__notes__") for it in errors):
+            return None
         return tuple(
             (
                 type(it),

@@ -567,6 +567,21 @@ async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(mo
     assert len(searched) <= 2
 
 
+async def test_an_outage_whose_attributes_raise_is_still_masked():
+    class Unavailable(ConnectionError):
+        def __getattr__(self, name):
+            raise KeyError(name)
+
+    class Down(ledger.Ledger):
+        async def prepare_transaction(self, request):
+            password = "swordfish-4711"
+            raise Unavailable(f"no server for {password}")
+
+    async with CoordinationService({"left": Down("left")}, journal="memory:") as service:
+        result = await service.coordinate_transaction(ledger.request("t1", "left"))
+    assert "no server for ***" in result.error_message
+
+
 @rule("an event's type has no handler any more", "a bus without a service", long=True)
 async def test_a_bus_logs_a_stalled_stream(cell, tmp_path, caplog):
     """The bus logs the type within about ten seconds."""
