@@ -12,10 +12,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from traceback import walk_tb
 from typing import Any
 
 from ..masking.credentials import MASK, is_sensitive, may_be_sensitive, secrets_in
+from ..masking.frame_secrets import variables_of_package
 from ..names import is_instance
 
 BODY_MAX = 64 << 10
@@ -91,10 +91,8 @@ class _PartExtractor:
 
         It removes them from the request of its error, but a response may repeat them.
         """
-        for frame, _ in walk_tb(error.__traceback__):
-            if str(frame.f_globals.get("__name__")).startswith("openai."):
-                for value in list(frame.f_locals.values()):
-                    self.take(value)
+        for value in variables_of_package(error, "openai"):
+            self.take(value)
 
     def headers(self, headers: Any, url: str = "") -> list[list[str]]:
         items = (

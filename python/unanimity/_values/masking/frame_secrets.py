@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
+from traceback import walk_tb
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 from urllib.parse import unquote
@@ -71,6 +72,13 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
             level = [searched[id(it)][1] for it in first]
     found.update(*(secrets_in_value(it, is_brief=True) for _, it in searched.values()))
     return _without_words(found)
+
+
+def variables_of_package(error: BaseException, package: str) -> list[object]:
+    """Return the values in the frames of one package in an error's traceback."""
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    own = (it for it in frames if str(it.f_globals.get("__name__")).startswith(f"{package}."))
+    return [value for frame in own for value in list(frame.f_locals.values())]
 
 
 def _to_search(value: Any) -> dict[str, Any]:
