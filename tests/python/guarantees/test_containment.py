@@ -42,7 +42,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._values import tracebacks
+from unanimity._values import repeated_errors, tracebacks
 from waiting import PATIENCE, eventually, until, wait_until_stopped
 
 PAGE = ROOT / "docs" / "reference" / "guarantees.md"
@@ -549,10 +549,16 @@ async def test_the_retries_of_an_outage_format_no_further_tracebacks(monkeypatch
 
 
 async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(monkeypatch):
-    searched, find = [], tracebacks._Formatter.find_secrets
-    monkeypatch.setattr(
-        tracebacks._Formatter, "find_secrets", lambda *it: searched.append(1) or find(*it)
-    )
+    searched, find = Counter(), tracebacks._Formatter.find_secrets
+
+    def count(formatter, error):
+        # Other errors of the process, or the same one from other frames, have their own reports.
+        if error.args == ("the ledger is down",):
+            searched[repeated_errors._appearance_of(error)] += 1
+        find(formatter, error)
+
+    monkeypatch.setattr(tracebacks._Formatter, "find_secrets", count)
+    monkeypatch.setattr(repeated_errors, "_reports", {})
     monkeypatch.setattr("unanimity._values.repeated_errors._REUSE_SECONDS", PATIENCE)
 
     class Down(ledger.Ledger):
@@ -564,7 +570,7 @@ async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(mo
             result = await service.coordinate_transaction(ledger.request(f"t{number}", "left"))
             assert "ConnectionError: the ledger is down" in result.error_message
     # The second search is for the traceback in the log.
-    assert len(searched) <= 2
+    assert 1 <= max(searched.values()) <= 2, searched
 
 
 async def test_an_outage_whose_attributes_raise_is_still_masked():
