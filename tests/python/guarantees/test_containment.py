@@ -552,9 +552,7 @@ async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(mo
     searched, find = Counter(), tracebacks._Formatter.find_secrets
 
     def count(formatter, error):
-        # Other errors of the process, or the same one from other frames, have their own reports.
-        if error.args == ("the ledger is down",):
-            searched[repeated_errors._appearance_of(error)] += 1
+        searched[str(error)] += 1
         find(formatter, error)
 
     monkeypatch.setattr(tracebacks._Formatter, "find_secrets", count)
@@ -565,12 +563,15 @@ async def test_an_outage_of_a_transactions_store_is_searched_for_secrets_once(mo
         async def prepare_transaction(self, request):
             raise ConnectionError("the ledger is down")
 
-    async with CoordinationService({"left": Down("left")}, journal="memory:") as service:
+    # A sampled span gets its own traceback, and an earlier test may have set up tracing.
+    config = {"monitoring": {"distributed_tracing_enabled": False}}
+    stores = {"left": Down("left")}
+    async with CoordinationService(stores, journal="memory:", config=config) as service:
         for number in range(20):
             result = await service.coordinate_transaction(ledger.request(f"t{number}", "left"))
             assert "ConnectionError: the ledger is down" in result.error_message
     # The second search is for the traceback in the log.
-    assert 1 <= max(searched.values()) <= 2, searched
+    assert 1 <= searched["the ledger is down"] <= 2
 
 
 async def test_an_outage_whose_attributes_raise_is_still_masked():
