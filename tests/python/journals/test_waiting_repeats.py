@@ -130,5 +130,41 @@ async def test_a_begin_that_outlasts_the_retention_is_not_written(postgres):
             assert (await service.coordinate_transaction(it)).success
 
 
+@pytest.mark.long
+async def test_a_large_batch_that_outlasts_the_retention_is_not_written(postgres):
+    """Such a batch waits for a table inside a function, after its statement has started."""
+    journal, lock = journal_dsn(postgres), "LOCK coordination_transactions IN SHARE MODE"
+    connect = psycopg.AsyncConnection.connect
+
+    def submit(id):
+        request = replace(change(KINDS[0]), coordination_id=id, consistency_level="session")
+        return asyncio.create_task(service.coordinate_transaction(request))
+
+    async def is_waiting(mode):
+        query = "SELECT FROM pg_locks WHERE relation = %s::regclass AND mode = %s AND NOT granted"
+        return (await first.execute(query, ["coordination_transactions", mode])).rowcount
+
+    async with service_of(journal, finished_days=1e-5, retention_interval_seconds=2) as service:
+        for number in range(3):
+            # Otherwise the first request would wait once to prepare its statement, and again.
+            await submit(f"before-{number}")
+            await service.history()
+        async with await connect(journal) as first, await connect(journal) as second:
+            # The requests gather behind one that waits for the first lock, and meet the second.
+            await first.execute(lock)
+            ahead = submit("ahead")
+            await until(lambda: is_waiting("RowExclusiveLock"))
+            callers = [submit(f"late-{number}") for number in range(10)]
+            locking = asyncio.create_task(second.execute(lock))
+            await until(lambda: is_waiting("ShareLock"))
+            await first.commit()
+            await locking
+            began = time.monotonic()
+            await until(lambda: time.monotonic() > began + 6, "the end of the retention")
+        await ahead
+        codes = {result.code for result in await asyncio.gather(*callers)}
+        assert codes == {"request.journal_unavailable"}
+
+
 if __name__ == "__main__":
     asyncio.run(freeze_while_waiting(sys.argv[1]))

@@ -330,7 +330,6 @@ impl<'a> Batch<'a> {
         parts.add(!new_ids.is_empty(), &statement::NO_OPERATIONS, &[new_ids]);
         let (old_ids, old_owners) = &self.old_rows;
         parts.add(!old_ids.is_empty(), &statement::SAME_OWNERS, &[old_ids, old_owners]);
-        parts.add(self.deadline.is_some(), &statement::IN_TIME, &[&self.deadline]);
         let has_records = !self.records.ids.is_empty();
         // The rows of a rejected append are deleted before the clauses without a result run.
         let needs_function =
@@ -354,6 +353,8 @@ impl<'a> Batch<'a> {
             let all: Vec<_> = rows.chain(operations).chain(progress).collect();
             parts.add(true, &statement::ANY_ROWS, &all);
         }
+        // After the rows, because the function may wait for its tables.
+        parts.add(self.deadline.is_some(), &statement::IN_TIME, &[&self.deadline]);
         let late = &self.late_operations;
         parts.add(!late.is_empty(), &statement::LATE_OPERATIONS, &late.parameters());
         parts.add(has_bytes, &statement::BYTES, &[&self.bytes.ids, &self.bytes.contents]);
