@@ -53,9 +53,6 @@ async def test_a_default_manager_yields_for_as_long_as_the_other_service_runs(
         }
         return CoordinationService(stores, lock_manager=locks, **options)
 
-    async def has_the_only_manager():
-        return (await notebook.locks()).note is None
-
     node = RaftConsensusService("a", [f"a=127.0.0.1:{free_ports(1)[0]}"], data_dir="memory:")
     journal = journal_dsn(postgres) if place == "postgres" else tmp_path / "journal.db"
     options = {"consensus_service": node} if place == "cluster" else {"journal": journal}
@@ -83,9 +80,6 @@ async def test_a_default_manager_yields_for_as_long_as_the_other_service_runs(
             shown = (await notebook.locks("free")).to_text()
             assert "no locks" not in shown and manager in shown.lower()
             await service.close()
-            if place == "cluster":
-                # A node learns of the closed service with a log entry, which `close` only proposes.
-                await until(has_the_only_manager)
             async with notebook.lock("job"):
                 await put(notebook)
             assert "no locks are held" in (await notebook.locks("free")).to_text()

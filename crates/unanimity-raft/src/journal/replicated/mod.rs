@@ -26,7 +26,7 @@ mod tests;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -59,6 +59,8 @@ const SCHEMA: u32 = 1;
 const SESSION: Duration = Duration::from_secs(2);
 /// The maximum bytes of requests per proposal. Messages between nodes are limited to 64 MiB.
 const BATCH_BYTES_MAX: usize = 32 << 20;
+/// How long closing waits for the cluster to remove the service's record.
+const REMOVAL_WAIT: Duration = Duration::from_secs(1);
 
 /// A journal in a cluster.
 pub struct ReplicatedJournal {
@@ -524,13 +526,17 @@ impl Journal for ReplicatedJournal {
     fn close(&self) {
         self.inner.close();
         let Some(thread) = lock(&self.thread).take() else { return };
-        if let Some(journal) = self.service_key.get().cloned() {
+        let removed = self.service_key.get().cloned().map(|journal| {
+            let (sender, removed) = mpsc::channel::<()>();
             // If this fails, the record goes with the node's last journal.
             let removal = Command::Service { journal, record: None };
-            self.inner.log.propose(vec![removal], Reply::new(drop));
-        }
+            self.inner.log.propose(vec![removal], Reply::new(move |_| drop(sender)));
+            removed
+        });
         self.inner.log.journal_closed(&self.cluster, &self.stores);
         join_unless_current(thread);
+        // Other services reject requests for as long as they see the record.
+        _ = removed.map(|it| it.recv_timeout(REMOVAL_WAIT));
     }
 }
 
