@@ -38,6 +38,7 @@ use crate::engine::drive::EngineState;
 use crate::engine::error::EngineError;
 use crate::engine::recovery::reports::Collector;
 use crate::engine::table::Entry;
+use crate::engine::visibility::Lookup;
 
 /// The maximum number of coordinations looked up per notification. The next notification continues
 /// from there.
@@ -104,9 +105,10 @@ impl EngineState {
         let first = self.left_behind.next;
         self.left_behind.next = if ids.is_empty() { 0 } else { (first + count) % ids.len() };
         for id in ids.iter().cycle().skip(first).take(count) {
-            match self.table.slot_of(id) {
-                None => core.release_if_over(id),
-                Some(key) => self.replace_orphans(core, key),
+            match self.table.lookup(id) {
+                // A waiting request may be behind another one that waits for these locks.
+                Lookup::Absent | Lookup::Waiting(_) => core.release_if_over(id),
+                Lookup::Beginning(key) | Lookup::Recorded(key) => self.replace_orphans(core, key),
             }
         }
     }

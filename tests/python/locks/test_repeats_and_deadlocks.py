@@ -33,7 +33,7 @@ class Gated:
 async def test_the_repeat_of_a_partly_delivered_change_closes_no_cycle(kind, request, postgres):
     stores = {f"{it}-{fresh()}": Gated() for it in ("east", "west")}
     (east, delivered), (west, slow) = stores.items()
-    journal, change = journal_dsn(postgres), fresh()
+    journal, change, saga = journal_dsn(postgres), fresh(), fresh()
 
     def submit(service, id, kind=CoordinationType.EVENTUAL_CONSISTENCY):
         operations = [{"store": it, "type": "add", "key": "k"} for it in stores]
@@ -56,12 +56,15 @@ async def test_the_repeat_of_a_partly_delivered_change_closes_no_cycle(kind, req
         await claims(west, "held")
         delivered.gate.set()
         await claims(east)
-        tasks.append(submit(services[0], fresh(), CoordinationType.SAGA_ORCHESTRATION))
+        tasks.append(submit(services[0], saga, CoordinationType.SAGA_ORCHESTRATION))
         await claims(west, "held", "waiting")
         tasks.append(submit(services[1], change))
         await claims(east, "held", "waiting")
         for manager in managers:
             await a_search_has_run(manager)
+        waits = await locks.wait_for_graph()
+        assert change in waits[saga]
+        assert change not in waits
         slow.gate.set()
         assert [it.code for it in await asyncio.gather(*tasks)] == [None] * 3
 

@@ -43,7 +43,8 @@ impl LockTable {
         let mut graph: BTreeMap<RequesterId, BTreeSet<RequesterId>> = BTreeMap::new();
         let blockers_max = blockers_per_waiter(self.waiting());
         for (_, queue) in self.queues.iter() {
-            for (position, waiter) in queue.waiters.iter().enumerate() {
+            let waiters = queue.waiters.iter().enumerate();
+            for (position, waiter) in waiters.filter(|(_, it)| !it.is_left_out) {
                 let name = self.requesters[waiter.requester].name.clone();
                 let blockers = queue.blockers(Some(waiter.requester), waiter.mode, position);
                 let names =

@@ -3,7 +3,8 @@
 //! All submissions of one id are one holder, so that a repeat does not wait for its original. But
 //! they do not wait for each other either: the original releases its locks whether or not a repeat
 //! gets its own. A change that has released some of its keys, or a batch that has yet to withdraw
-//! its later requests, would close a cycle through the repeat's wait that is no deadlock.
+//! its later requests, would close a cycle through the repeat's wait that is no deadlock. So would
+//! the orphaned locks of an interrupted batch, whose release depends only on the journal.
 //!
 //! The claims of one submission have the same `working_since`. Invariant: only an unprotected wait
 //! is left out. It has a timeout, which ends a real deadlock through it.
@@ -35,11 +36,22 @@ impl<'a> Submissions<'a> {
     /// Adds a lock or a wait. A guard is ignored, because it blocks no request.
     pub fn add(&mut self, holder: &RequesterId, resource: &'a ResourceId, by: Option<Timestamp>) {
         if let Some(by) = by.filter(|_| !is_guard(resource.as_str())) {
-            self.claims.entry(holder.clone()).or_default().entry(resource).or_default().insert(by);
+            self.of(holder, resource).insert(by);
         }
     }
 
-    /// Whether a wait is left out, because its holder has claims that only other submissions need.
+    /// Adds a claim that a coordination's session has left behind. It is part of no submission.
+    pub fn add_orphan(&mut self, holder: &RequesterId, resource: &'a ResourceId) {
+        if !is_guard(resource.as_str()) {
+            self.of(holder, resource);
+        }
+    }
+
+    fn of(&mut self, holder: &RequesterId, resource: &'a ResourceId) -> &mut BTreeSet<Timestamp> {
+        self.claims.entry(holder.clone()).or_default().entry(resource).or_default()
+    }
+
+    /// Whether a wait is left out, because its holder has claims that its submission has not made.
     pub fn is_left_out(
         &self,
         holder: &RequesterId,

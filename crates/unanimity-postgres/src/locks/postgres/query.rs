@@ -257,31 +257,26 @@ fn by_holders(rows: &[Row]) -> impl Iterator<Item = LockRow<'_>> {
     })
 }
 
-/// Builds the queues from the rows of [`waited_claims`].
-fn snapshot<'a>(rows: impl Iterator<Item = &'a LockRow<'a>>) -> Snapshot {
+/// Builds the queues from the rows of [`waited_claims`], without the waits that are left out.
+fn snapshot(rows: &[Row]) -> Snapshot {
+    let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
+    let mut submissions = Submissions::default();
+    for row in &rows {
+        submissions.add(&row.claim.requester, &row.info.resource, row.submission);
+    }
     let mut snapshot = Snapshot::default();
-    for row in rows {
-        snapshot.add(&row.info.resource, row.claim.clone(), row.info.lock_id.is_none());
+    for LockRow { info, claim, submission, .. } in &rows {
+        let waits = info.lock_id.is_none();
+        if !waits || !submissions.is_left_out(&claim.requester, *submission, claim.is_protected) {
+            snapshot.add(&info.resource, claim.clone(), waits);
+        }
     }
     snapshot
 }
 
 /// The deadlocks among the rows of [`lasting_claims`].
 pub(super) fn cycles(rows: &[Row]) -> Vec<Cycle> {
-    let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
-    let mut submissions = Submissions::default();
-    for row in &rows {
-        submissions.add(&row.claim.requester, &row.info.resource, row.submission);
-    }
-    let counts = |row: &&LockRow<'_>| {
-        row.info.lock_id.is_some()
-            || !submissions.is_left_out(
-                &row.claim.requester,
-                row.submission,
-                row.claim.is_protected,
-            )
-    };
-    snapshot(rows.iter().filter(counts)).cycles()
+    snapshot(rows).cycles()
 }
 
 /// The names of the waits of a holder in [`cycles`], or `None` if its name identifies them.
@@ -294,8 +289,7 @@ pub(super) fn waits_of<'a>(rows: &'a [Row], holder: &RequesterId) -> Option<Vec<
 
 fn wait_for(rows: &[Row]) -> WaitForGraph {
     let mut graph = WaitForGraph::new();
-    let rows: Vec<LockRow<'_>> = by_holders(rows).collect();
-    for (waiter, blockers) in snapshot(rows.iter()).edges() {
+    for (waiter, blockers) in snapshot(rows).edges() {
         graph.entry(name_of(&waiter)).or_default().extend(blockers.iter().map(name_of));
     }
     for blockers in graph.values_mut() {

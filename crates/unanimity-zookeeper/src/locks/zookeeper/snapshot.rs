@@ -282,11 +282,28 @@ impl QueueSnapshot {
         submission_of(&details.requester, details.coordination.as_ref(), details.working_since)
     }
 
+    /// The request that waits in this place. An orphan's place is used by its latest repeat.
+    fn request_at(&self, index: usize) -> usize {
+        if !self.queue.is_orphaned(index) {
+            return index;
+        }
+        let mut later = self.details.range(index..).map(|(at, _)| *at);
+        later.rfind(|at| self.queue.repeated(*at) == Some(index)).unwrap_or(index)
+    }
+
+    /// The claim of the request that waits in this place, unless its wait is left out.
+    fn wait(&self, index: usize, all: &Submissions, namesakes: &mut Namesakes) -> Option<Claim> {
+        let request = self.request_at(index);
+        let (claim, by) = (self.claim(request, namesakes)?, self.submission(request));
+        (!all.is_left_out(&claim.requester, by, claim.is_protected)).then_some(claim)
+    }
+
     /// All (waiter, blocker) pairs among the entries whose data is known.
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + '_ {
-        let waiting = self.details.range(self.queue.granted()..);
+        let waiting = self.details.range(self.queue.granted()..).map(|(at, _)| *at);
         // A request without time, and a tentative node, are about to leave.
-        let waiters = waiting.filter(|(_, (it, _))| it.timeout_ms != Some(0)).map(|(at, _)| *at);
+        let waiters =
+            waiting.filter(|at| self.details[&self.request_at(*at)].0.timeout_ms != Some(0));
         // A repeated request waits only for what blocks the first one.
         waiters.filter(|at| self.queue.repeated(*at).is_none()).flat_map(move |waiter| {
             let ahead = self.details.range(..waiter).map(|(at, _)| *at);
@@ -319,28 +336,38 @@ fn namesakes_in(snapshots: &[QueueSnapshot]) -> Namesakes {
     namesakes
 }
 
-/// Builds the wait-for graph of the holders, restricted to the edges in `confirmed` if given.
-pub(super) fn graph(snapshots: &[QueueSnapshot], confirmed: Option<&BTreeSet<Edge>>) -> WaitGraph {
-    let (mut graph, mut namesakes) = (WaitGraph::default(), namesakes_in(snapshots));
+fn submissions_in<'a>(
+    snapshots: &'a [QueueSnapshot],
+    namesakes: &mut Namesakes,
+) -> Submissions<'a> {
     let mut submissions = Submissions::default();
     for snapshot in snapshots {
         for at in snapshot.details.keys() {
-            if let Some(holder) = snapshot.holder(*at, &mut namesakes) {
-                submissions.add(&holder, &snapshot.resource, snapshot.submission(*at));
+            let Some(holder) = snapshot.holder(*at, namesakes) else { continue };
+            match snapshot.submission(*at) {
+                Some(_) if snapshot.queue.is_orphaned(*at) => {
+                    submissions.add_orphan(&holder, &snapshot.resource);
+                }
+                by => submissions.add(&holder, &snapshot.resource, by),
             }
         }
     }
+    submissions
+}
+
+/// Builds the wait-for graph of the holders, restricted to the edges in `confirmed` if given.
+pub(super) fn graph(snapshots: &[QueueSnapshot], confirmed: Option<&BTreeSet<Edge>>) -> WaitGraph {
+    let (mut graph, mut namesakes) = (WaitGraph::default(), namesakes_in(snapshots));
+    let submissions = submissions_in(snapshots, &mut namesakes);
     for snapshot in snapshots {
         for (waiter, blocker) in snapshot.pairs() {
-            let by = snapshot.submission(waiter);
             let is_confirmed =
                 confirmed.is_none_or(|edges| edges.contains(&snapshot.edge(waiter, blocker)));
             if let (true, Some(ahead), Some(behind)) = (
                 is_confirmed,
                 snapshot.claim(blocker, &mut namesakes),
-                snapshot.claim(waiter, &mut namesakes),
-            ) && !submissions.is_left_out(&behind.requester, by, behind.is_protected)
-            {
+                snapshot.wait(waiter, &submissions, &mut namesakes),
+            ) {
                 graph.add_resource(&snapshot.resource, &[ahead, behind]);
             }
         }
@@ -354,9 +381,14 @@ pub(super) fn wait_for(snapshots: &[QueueSnapshot]) -> WaitForGraph {
     let waiting = |queue: &Queue| queue.entries().len() - queue.granted();
     let waiters = snapshots.iter().map(|snapshot| waiting(&snapshot.queue)).sum();
     let blockers_max = blockers_per_waiter(waiters);
+    let mut namesakes = namesakes_in(snapshots);
+    let submissions = submissions_in(snapshots, &mut namesakes);
     for snapshot in snapshots {
         for waiter in snapshot.queue.granted()..snapshot.queue.entries().len() {
             let Some((details, _)) = snapshot.details.get(&waiter) else { continue };
+            if snapshot.wait(waiter, &submissions, &mut namesakes).is_none() {
+                continue;
+            }
             let blockers = snapshot.queue.blockers(waiter).take(blockers_max);
             let entries = snapshot.queue.entries();
             let others = blockers.filter(|at| entries[*at].holder() != entries[waiter].holder());
