@@ -1,11 +1,13 @@
 """The services of a journal know each other's lock managers, and the processes of holders."""
 
 import asyncio
+import itertools
 import json
 import re
 import socket
 import subprocess
 import sys
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -207,3 +209,23 @@ async def test_a_command_that_locks_names_the_settings_that_make_it_work(
             assert "--config" not in capsys.readouterr().err
         assert not await rows.fetch("SELECT * FROM facts")
         assert await files.get("extra") is None
+
+
+async def test_another_node_accepts_requests_as_soon_as_the_other_service_has_closed(
+    request, tmp_path
+):
+    def service_at(node, locks):
+        stores = {"notes": FileStore(tmp_path / "notes")}
+        return CoordinationService(stores, consensus_service=node, lock_manager=locks)
+
+    peers = [f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
+    nodes = [RaftConsensusService(name, peers, data_dir="memory:") for name in "abc"]
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*map(stack.enter_async_context, nodes))
+        locks = await stack.enter_async_context(make_manager("postgres", request))
+        for one, other in itertools.permutations(nodes, 2):
+            async with service_at(one, locks) as service, service_at(other, None) as notebook:
+                with pytest.raises(InvalidRequest, match="lock_manager="):
+                    await put(notebook)
+                await service.close()
+                await put(notebook)
