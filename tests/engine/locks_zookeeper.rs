@@ -503,6 +503,17 @@ mod long {
     }
 
     #[test]
+    fn a_release_spares_the_orphaned_locks_that_it_does_not_list() {
+        let server = ZooKeeperServer::start();
+        let (dying, survivor) = (Caller::at(&server.address()), Caller::at(&server.address()));
+        orphan_contract::check_listed(
+            (&dying.manager, || dying.manager.close()),
+            &survivor.manager,
+            orphan_contract::receive,
+        );
+    }
+
+    #[test]
     fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
         let server = ZooKeeperServer::start();
         let (dying, survivor) = (Caller::at(&server.address()), Caller::at(&server.address()));

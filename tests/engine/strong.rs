@@ -4,7 +4,7 @@
 //! acknowledges when the test allows it, and logs its calls in order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use unanimity::base::reply::Reply;
@@ -13,7 +13,7 @@ use unanimity::journal::{Append, Durability, Journal, JournalOptions, SqliteJour
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockMode, LockRequest,
-    RequesterId, ResourceId, WaitForGraph, WaitId,
+    OrphanedLocks, Owner, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
 use unanimity::model::lock::Fence;
@@ -463,6 +463,8 @@ fn a_decided_coordination_does_not_wait_for_one_that_waits_for_an_operator() {
 struct SharedManager {
     inner: Arc<LocalLockManager>,
     listeners: Mutex<Vec<Arc<dyn LockListener>>>,
+    /// The argument `only` of the first release of orphaned locks.
+    released: OnceLock<Option<Vec<LockId>>>,
     /// The engine's requests, in order.
     requests: Mutex<Vec<LockRequest>>,
 }
@@ -514,6 +516,10 @@ impl LockManager for SharedManager {
 
     fn release_all(&self, requester: &RequesterId, reply: Reply<Result<usize, LockError>>) {
         self.inner.release_all(requester, reply);
+    }
+
+    fn release_orphaned(&self, _: &RequesterId, _: Owner, only: Option<&[LockId]>) {
+        self.released.get_or_init(|| only.map(<[LockId]>::to_vec));
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: Reply<Result<bool, LockError>>) {
@@ -589,6 +595,26 @@ fn a_lock_lost_while_the_next_one_is_awaited_aborts_before_any_store_is_called()
     assert_eq!(kind_and_code(&result), (OutcomeKind::Aborted, code));
     assert!(fixture.left.calls().is_empty());
     fixture.wait_until_all_are_free();
+}
+
+#[test]
+fn a_request_that_may_yet_begin_loses_only_the_orphaned_locks_that_were_reported() {
+    let shared = Arc::new(SharedManager::default());
+    let fixture = Fixture::with_port(&[], shared.inner.clone(), shared.clone());
+    fixture.acquire("client", "left/k", None).answer().unwrap();
+    let results = fixture.submit("c1", "strong", 30.0);
+    fixture.wait_for_waiter();
+    let reported = vec![LockId::from_text("right/k:exclusive:7")];
+    let left = OrphanedLocks::from([(RequesterId::new("c1").unwrap(), reported.clone())]);
+    shared.listeners.lock().unwrap().iter().for_each(|listener| listener.left(&left));
+    let begun = Instant::now();
+    while shared.released.get().is_none() {
+        assert!(begun.elapsed() < LONG, "the orphaned locks were not released");
+        std::thread::yield_now();
+    }
+    assert_eq!(shared.released.get(), Some(&Some(reported)));
+    fixture.release_all("client");
+    assert_eq!(result(&results).outcome.kind, OutcomeKind::Committed);
 }
 
 #[test]

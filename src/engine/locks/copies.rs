@@ -49,7 +49,7 @@ impl Entry {
             && locks.grants.len() >= self.machine.locks().len().max(1)
             && locks.grants.iter().all(|it| manager.is_held(&it.lock_id))
         {
-            manager.release_orphaned(&RequesterId::from(self.id()), core.lock_owner());
+            manager.release_orphaned(&RequesterId::from(self.id()), core.lock_owner(), None);
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::{
     Acquired, Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockReply,
-    LockRequest, Terms, WaitId,
+    LockRequest, OrphanedLocks, Terms, WaitId,
 };
 use crate::model::event::CoordinationEvent;
 use crate::model::failure::{Explanation, FailureKind};
@@ -182,10 +182,10 @@ impl LockListener for LockEventListener {
         self.0.upgrade().map(|core| core.ports.journal.cluster().clone())
     }
 
-    fn left(&self, left: &[RequesterId]) {
+    fn left(&self, left: &OrphanedLocks) {
         if let Some(core) = Core::running(&self.0) {
-            let left = left.to_vec();
-            core.post_work(move |state, core| state.locks_left(core, &left));
+            let left = left.clone();
+            core.post_work(move |state, core| state.locks_left(core, left));
         }
     }
 
@@ -351,9 +351,13 @@ impl EngineState {
         };
         entry.locks.wait = None;
         let lost_early = std::mem::take(&mut entry.locks.lost_early);
-        if !lost_early.is_empty() || matches!(result, Err(LockError::Lost { .. })) {
+        let mut lost: Vec<LockId> = lost_early.iter().map(|(id, _)| id.clone()).collect();
+        if let Err(LockError::Lost { lock_id, .. }) = &result {
+            lost.push(lock_id.clone());
+        }
+        if !lost.is_empty() {
             // The server keeps a lost lock as an orphan.
-            core.release_if_over(entry.id());
+            core.release_if_over(entry.id(), lost);
         }
         let of_line = entry.locks.behind_failing.as_deref().filter(|_| result.is_err()).cloned();
         let result = entry.locks.explained(result).and_then(|mut grants| {

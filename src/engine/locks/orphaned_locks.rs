@@ -5,7 +5,8 @@
 //! coordinations that have finished or never started, because those have nothing to deliver. If the
 //! lock table itself is lost, the journal determines which locks the open coordinations hold.
 //! Invariant: a left-behind lock is released only after the journal has confirmed that its
-//! coordination is not open, or by the process that drives it.
+//! coordination is not open, or by the process that drives it. An id without a record may begin at
+//! any time, so only the locks that it had left before the journal was read are released.
 //!
 //! A repeated request is the same requester, so in a cluster its locks replace the orphaned ones;
 //! if its begin finds the coordination open, it keeps them until the end record. If no survivor has
@@ -21,7 +22,7 @@ use std::time::Duration;
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::{JournalError, StoredCoordination};
-use crate::locks::{Grant, LockReply, LockRequest, OpenLock, RequesterId};
+use crate::locks::{Grant, LockId, LockReply, LockRequest, OpenLock, OrphanedLocks, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 use crate::model::request::CoordinationType::TwoPhaseCommit;
@@ -76,38 +77,41 @@ impl EngineState {
     }
 
     /// Handles a lock manager's list of left-behind locks.
-    pub(crate) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
-        let ids: Vec<CoordinationId> =
-            left.iter().filter_map(|left| CoordinationId::new(left.as_str()).ok()).collect();
-        let tickets: Vec<CoordinationId> = ids.iter().filter(|id| is_ticket(id)).cloned().collect();
+    pub(crate) fn locks_left(&mut self, core: &Core, left: OrphanedLocks) {
+        let with_id = |(name, locks): (RequesterId, _)| {
+            Some((CoordinationId::new(name.as_str()).ok()?, locks))
+        };
+        let left: Vec<_> = left.into_iter().filter_map(with_id).collect();
+        let tickets: Vec<_> =
+            left.iter().map(|(id, _)| id).filter(|id| is_ticket(id)).cloned().collect();
         if tickets.is_empty() {
-            return self.release_left(core, &ids);
+            return self.release_left(core, &left);
         }
         let Some(engine) = core.this.upgrade() else { return };
         core.ports.runtime.spawn_boxed(async move {
             // A frozen process may still write a begin record. After an error, the manager will
             // notify the engine again.
             if engine.revoke(tickets).await.is_ok() {
-                engine.post_work(move |state, core| state.release_left(core, &ids));
+                engine.post_work(move |state, core| state.release_left(core, &left));
             }
         });
     }
 
-    fn release_left(&mut self, core: &Core, ids: &[CoordinationId]) {
-        let known: HashSet<CoordinationId> = ids.iter().cloned().collect();
+    fn release_left(&mut self, core: &Core, left: &[(CoordinationId, Vec<LockId>)]) {
+        let known: HashSet<CoordinationId> = left.iter().map(|(id, _)| id.clone()).collect();
         if !known.is_subset(&self.left_behind.known) {
             // Other requests may be waiting for these locks, so do not wait for the next periodic
             // recovery.
             core.recover(Collector::new(None));
         }
         self.left_behind.known = known;
-        let count = ids.len().min(LOOKUPS_MAX);
+        let count = left.len().min(LOOKUPS_MAX);
         let first = self.left_behind.next;
-        self.left_behind.next = if ids.is_empty() { 0 } else { (first + count) % ids.len() };
-        for id in ids.iter().cycle().skip(first).take(count) {
+        self.left_behind.next = if left.is_empty() { 0 } else { (first + count) % left.len() };
+        for (id, locks) in left.iter().cycle().skip(first).take(count) {
             match self.table.lookup(id) {
                 // A waiting request may be behind another one that waits for these locks.
-                Lookup::Absent | Lookup::Waiting(_) => core.release_if_over(id),
+                Lookup::Absent | Lookup::Waiting(_) => core.release_if_over(id, locks.clone()),
                 Lookup::Beginning(key) | Lookup::Recorded(key) => self.replace_orphans(core, key),
             }
         }
@@ -139,18 +143,19 @@ impl Core {
         self.find_stored(id, reply);
     }
 
-    pub(crate) fn release_if_over(&self, id: &CoordinationId) {
+    /// `left` has the locks that are already orphaned or lost.
+    pub(crate) fn release_if_over(&self, id: &CoordinationId, left: Vec<LockId>) {
         let requester = RequesterId::from(id);
         let reply = self.reply(move |core, found: Result<Option<Found>, EngineError>| {
             let is_over = match found {
                 Ok(Some(found)) => found.stored.completed_at.is_some(),
-                Ok(None) => return core.release_unless_pinned(requester),
+                Ok(None) => return core.release_unless_pinned(requester, left),
                 // The manager will notify the engine again.
                 Err(_) => false,
             };
             if let Some(manager) = core.ports.locks.as_ref().filter(|_| is_over) {
                 tracing::info!(%requester, "releasing the locks of a dead process");
-                manager.release_orphaned(&requester, core.lock_owner());
+                manager.release_orphaned(&requester, core.lock_owner(), None);
             }
         });
         self.find_stored(id, reply);

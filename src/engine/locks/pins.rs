@@ -17,7 +17,8 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::StoredCoordination;
 use crate::locks::{
-    Grant, LockError, LockInfo, LockManager, LockMode, LockRequest, RequesterId, ResourceId, Terms,
+    Grant, LockError, LockId, LockInfo, LockManager, LockMode, LockRequest, OrphanedLocks,
+    RequesterId, ResourceId, Terms,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
@@ -41,7 +42,7 @@ pub(crate) struct Pins {
     /// The pins of this process, by request.
     held: Mutex<BTreeMap<CoordinationId, Lent>>,
     /// The holders of orphaned locks that the journal does not know, and that may be blocks.
-    unknown: Mutex<BTreeSet<RequesterId>>,
+    unknown: Mutex<OrphanedLocks>,
 }
 
 impl Pins {
@@ -139,12 +140,12 @@ impl Core {
 
     /// Releases the orphaned locks of a requester that is no coordination, unless they are needed.
     /// After an error, the manager will notify the engine again.
-    pub(super) fn release_unless_pinned(&self, requester: RequesterId) {
+    pub(super) fn release_unless_pinned(&self, requester: RequesterId, left: Vec<LockId>) {
         let (Some(core), Some(manager)) = (self.this.upgrade(), self.ports.locks.clone()) else {
             return;
         };
         let mut unknown = lock(&self.pins.unknown);
-        if !unknown.insert(requester) || unknown.len() > 1 {
+        if unknown.insert(requester, left).is_some() || unknown.len() > 1 {
             return;
         }
         // One list of the locks serves all requesters that are known by then.
@@ -152,13 +153,13 @@ impl Core {
             let mut names = lock(&core.pins.unknown).clone();
             while !names.is_empty() {
                 if let Some(needed) = core.needed_pins(manager.as_ref(), &names).await {
-                    for requester in names.difference(&needed) {
+                    for (requester, left) in names.iter().filter(|it| !needed.contains(it.0)) {
                         tracing::info!(%requester, "releasing the locks of a dead process");
-                        manager.release_orphaned(requester, core.lock_owner());
+                        manager.release_orphaned(requester, core.lock_owner(), Some(left));
                     }
                 }
                 let mut unknown = lock(&core.pins.unknown);
-                unknown.retain(|it| !names.contains(it));
+                unknown.retain(|name, left| names.get(name) != Some(left));
                 names.clone_from(&unknown);
             }
         });
@@ -168,11 +169,11 @@ impl Core {
     async fn needed_pins(
         &self,
         manager: &dyn LockManager,
-        names: &BTreeSet<RequesterId>,
+        names: &OrphanedLocks,
     ) -> Option<BTreeSet<RequesterId>> {
         let claims: Vec<LockInfo> = answer_of(|reply| manager.status(None, reply)).await.ok()?;
         let held = claims.iter().filter(|it| it.lock_id.is_some());
-        let own = held.clone().filter(|it| names.contains(&it.requester));
+        let own = held.clone().filter(|it| names.contains_key(&it.requester));
         let guards: BTreeSet<_> = own.map(|it| guard_of(it.resource.as_str())).collect();
         let holders = held.filter(|it| guards.contains(&it.resource));
         let ids: Vec<_> =

@@ -476,7 +476,7 @@ impl EngineState {
             steps.ahead = wanted.difference(&steps.held).cloned().collect();
             steps.has_orphans = !steps.ahead.is_empty();
             if !steps.has_orphans {
-                manager.release_orphaned(&own, core.lock_owner());
+                manager.release_orphaned(&own, core.lock_owner(), None);
             }
             self.advance_step_locks(core, key);
         }

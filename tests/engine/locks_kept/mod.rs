@@ -133,8 +133,8 @@ impl LockListener for Engine {
         Some(journal())
     }
 
-    fn left(&self, left: &[RequesterId]) {
-        *self.left.lock().unwrap() = left.to_vec();
+    fn left(&self, left: &unanimity::locks::OrphanedLocks) {
+        *self.left.lock().unwrap() = left.keys().cloned().collect();
     }
 
     fn behind_kept(&self, requester: &RequesterId) {

@@ -254,11 +254,11 @@ fn each_open_transaction_that_may_have_borrowed_a_lock_keeps_others_out() {
     assert!(matches!(adopter.wait(), Err(LockError::Cancelled)));
 
     let owner = Owner::of_journal(&journal());
-    survivor.manager.release_orphaned(&requester("old"), owner);
-    survivor.manager.release_orphaned(&requester("new"), owner);
+    survivor.manager.release_orphaned(&requester("old"), owner, None);
+    survivor.manager.release_orphaned(&requester("new"), owner, None);
     assert_eq!(holders(&survivor, "s/k"), ["oldest"]);
     assert!(next.now().is_none());
-    survivor.manager.release_orphaned(&requester("oldest"), owner);
+    survivor.manager.release_orphaned(&requester("oldest"), owner, None);
     next.wait().unwrap();
 }
 
@@ -385,7 +385,7 @@ fn the_functions_of_the_previous_revision_are_replaced_and_their_locks_still_cou
     let caller = database.lender(TIMELESS);
     let waiting = begin(&caller, "k", "new");
     database.wait_for("lock_wait_queue", 1);
-    caller.manager.release_orphaned(&requester("old"), Owner::of_journal(&journal()));
+    caller.manager.release_orphaned(&requester("old"), Owner::of_journal(&journal()), None);
     assert!(waiting.wait().unwrap().grants[1].fencing_token > held.fencing_token);
     hold(&caller, "free", "borrower");
     assert_eq!(database.count(&format!("{KEPT} AND resource_id = 's/free'")), 1);

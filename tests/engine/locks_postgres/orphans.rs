@@ -28,9 +28,9 @@ impl LockListener for Engine {
         Some(journal())
     }
 
-    fn left(&self, left: &[RequesterId]) {
+    fn left(&self, left: &unanimity::locks::OrphanedLocks) {
         // The test may have finished.
-        self.0.send(left.to_vec()).unwrap_or_default();
+        self.0.send(left.keys().cloned().collect()).unwrap_or_default();
     }
 }
 
@@ -61,7 +61,11 @@ fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_ar
     for _ in 0..18 {
         assert_eq!(answer(&notifications), [requester("dead")]);
     }
-    survivor.manager.release_orphaned(&requester("dead"), unanimity::locks::Owner::Journal(1));
+    survivor.manager.release_orphaned(
+        &requester("dead"),
+        unanimity::locks::Owner::Journal(1),
+        None,
+    );
     database.wait_for("orphaned locks", "distributed_locks", 0);
     drop(survivor);
     database.wait_for("sessions", "lock_sessions WHERE session_id <> 0", 0);
@@ -92,4 +96,15 @@ fn locks_postgres_an_open_coordination_keeps_its_lock_if_its_request_is_repeated
             |reply| survivor.manager.release_all(&RequesterId::new("next").unwrap(), reply);
         orphan_contract::call(release);
     }
+}
+
+#[test]
+fn locks_postgres_a_release_spares_the_orphaned_locks_that_it_does_not_list() {
+    let database = TestDatabase::open();
+    let (dying, survivor) = (database.manager(), database.manager());
+    orphan_contract::check_listed(
+        (&dying.manager, || dying.manager.close()),
+        &survivor.manager,
+        orphan_contract::receive,
+    );
 }

@@ -1,12 +1,14 @@
 //! Duty 7 of a lock manager: an open coordination keeps its lock after its process has died, even
 //! if its request is repeated. The unit tests of the cluster and of the host share this file.
 
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use unanimity::base::reply::Reply;
 use unanimity::locks::{
-    LockError, LockManager, LockMode, LockReply, LockRequest, RequesterId, ResourceId,
+    Deadlock, LockError, LockId, LockListener, LockManager, LockMode, LockReply, LockRequest,
+    OrphanedLocks, Owner, RequesterId, ResourceId,
 };
 use unanimity::model::ids::{ClusterId, CoordinationId};
 
@@ -35,8 +37,12 @@ fn begin<T: Send + 'static>(call: impl FnOnce(LockReply<T>)) -> Receiver<Result<
     response
 }
 
+pub(crate) fn receive<T>(receiver: &Receiver<T>) -> T {
+    receiver.recv_timeout(PATIENCE).unwrap()
+}
+
 pub(crate) fn call<T: Send + 'static>(call: impl FnOnce(LockReply<T>)) -> T {
-    begin(call).recv_timeout(PATIENCE).unwrap().unwrap()
+    receive(&begin(call)).unwrap()
 }
 
 /// Checks the duty. `kill` ends the session of `dying`, and `meanwhile` runs while the repeated
@@ -72,4 +78,52 @@ pub(crate) fn check(
 
     call(|reply| survivor.release_all(&open.requester, reply));
     next.recv_timeout(PATIENCE).unwrap().unwrap();
+}
+
+/// Stands for an engine that passes its notifications to the test.
+struct Engine(Sender<OrphanedLocks>);
+
+impl LockListener for Engine {
+    fn lost(&self, _: &LockId, _: &RequesterId, _: &str) {}
+
+    fn deadlock(&self, _: &Deadlock) {}
+
+    fn journal(&self) -> Option<ClusterId> {
+        open_request().journal
+    }
+
+    fn left(&self, left: &OrphanedLocks) {
+        // The test may have finished.
+        drop(self.0.send(left.clone()));
+    }
+}
+
+/// Checks that a release spares the orphaned locks that it does not list.
+pub(crate) fn check_listed(
+    (dying, kill): (&dyn LockManager, impl FnOnce()),
+    survivor: &dyn LockManager,
+    receive: impl Fn(&Receiver<OrphanedLocks>) -> OrphanedLocks,
+) {
+    let (open, (sender, notifications)) = (open_request(), channel());
+    let owner = Owner::of_journal(open.journal.as_ref().unwrap());
+    survivor.listen(Arc::new(Engine(sender)));
+    for key in ["store/a", "store/b"] {
+        let resource = ResourceId::new(key).unwrap();
+        call(|reply| _ = dying.acquire(LockRequest { resource, ..open.clone() }, reply));
+    }
+    kill();
+    survivor.find_orphaned();
+    let wait_for = |count: usize| {
+        let began = Instant::now();
+        loop {
+            let left = receive(&notifications).remove(&open.requester);
+            if let Some(left) = left.filter(|it| it.len() == count) {
+                return left;
+            }
+            assert!(began.elapsed() < PATIENCE, "it does not have {count} orphaned locks");
+        }
+    };
+    let left = wait_for(2);
+    survivor.release_orphaned(&open.requester, owner, Some(&left[..1]));
+    assert_eq!(wait_for(1), left[1..]);
 }

@@ -75,6 +75,9 @@ pub type LockReply<T> = Reply<Result<T, LockError>>;
 /// Maps each waiting requester to the requesters that it is waiting for.
 pub type WaitForGraph = BTreeMap<RequesterId, Vec<RequesterId>>;
 
+/// The orphaned locks of each requester, named as [`LockManager::release_orphaned`] expects them.
+pub type OrphanedLocks = BTreeMap<RequesterId, Vec<LockId>>;
+
 /// Receives events from a lock manager. Its methods must not block.
 pub trait LockListener: Send + Sync {
     /// A held lock was lost.
@@ -98,7 +101,7 @@ pub trait LockListener: Send + Sync {
 
     /// These coordinations of [`LockListener::journal`] hold orphaned locks. Called repeatedly
     /// until the locks are taken over or released.
-    fn left(&self, _left: &[RequesterId]) {}
+    fn left(&self, _left: &OrphanedLocks) {}
 
     /// A protected request waits behind a lock that a process keeps for the request's journal. That
     /// process may have lent it to the same coordination.
@@ -234,8 +237,9 @@ pub trait LockManager: Send + Sync {
     }
 
     /// Releases a requester's orphaned locks, because its coordination has finished or never
-    /// started. Locks of live sessions are not affected.
-    fn release_orphaned(&self, _requester: &RequesterId, _owner: Owner) {}
+    /// started. Locks of live sessions are not affected. If `only` is given, neither are the
+    /// requester's other orphaned locks, which a later submission may have left.
+    fn release_orphaned(&self, _requester: &RequesterId, _owner: Owner, _only: Option<&[LockId]>) {}
 
     /// Orphans a coordination's lock, because its engine has shut down while this manager stays
     /// open. Needless if [`LockManager::release_all`] also reaches the locks of other sessions.

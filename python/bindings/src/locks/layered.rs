@@ -235,11 +235,11 @@ impl LockManager for LayeredLocks {
         self.0.built_in.release_all_of(requester, owner, reply);
     }
 
-    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner, only: Option<&[LockId]>) {
         let mut lost = self.0.locks_of(requester);
         lost.retain(|id| !self.is_held(id));
         self.0.unpair(requester, &lost);
-        self.0.built_in.release_orphaned(requester, owner);
+        self.0.built_in.release_orphaned(requester, owner, only);
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {

@@ -24,7 +24,9 @@ use crate::base::sync::lock;
 use crate::base::system::LocalStream;
 use crate::base::tasks::SpawnBoxed;
 use crate::db::lock_file::{self, LockFile};
-use crate::locks::{Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest};
+use crate::locks::{
+    Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest, OrphanedLocks,
+};
 use crate::model::lock::RequesterId;
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -526,7 +528,7 @@ impl LockListener for SharedClient {
         self.listeners().iter().for_each(|listener| listener.deadlock(deadlock));
     }
 
-    fn left(&self, left: &[RequesterId]) {
+    fn left(&self, left: &OrphanedLocks) {
         self.listeners().iter().for_each(|listener| listener.left(left));
     }
 

@@ -3,6 +3,7 @@
 //! The client sends the first message, which includes its protocol version. A malformed line closes
 //! the connection.
 
+use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub(super) enum Operation {
     },
     ReleaseOrphaned {
         requester: RequesterId,
+        only: Option<HashSet<LockId>>,
     },
     Renew {
         lock_id: LockId,

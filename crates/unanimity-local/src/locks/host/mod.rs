@@ -146,8 +146,9 @@ impl LockManager for HostLockManager {
     }
 
     /// Orphaned locks are in the server's table, and only the server process is notified of them.
-    fn release_orphaned(&self, requester: &RequesterId, _: Owner) {
-        let operation = Operation::ReleaseOrphaned { requester: requester.clone() };
+    fn release_orphaned(&self, requester: &RequesterId, _: Owner, only: Option<&[LockId]>) {
+        let only = only.map(|ids| ids.iter().cloned().collect());
+        let operation = Operation::ReleaseOrphaned { requester: requester.clone(), only };
         self.submit(operation, LockReply::new(drop), boolean);
     }
 

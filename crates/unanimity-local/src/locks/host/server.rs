@@ -33,7 +33,7 @@ use crate::db::lock_file::{self, LockFile};
 use crate::locks::local::LocalLockManager;
 use crate::locks::{
     Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockReply, LockRequest,
-    OpenLock, WaitId,
+    OpenLock, OrphanedLocks, WaitId,
 };
 use crate::model::lock::RequesterId;
 use crate::protocol::lock_block::is_guard;
@@ -117,9 +117,6 @@ struct Opening {
     /// Whether the conditions were met, and a thread has begun to run the deferred requests.
     has_begun: bool,
 }
-
-/// Orphaned locks, which coordinations still hold after their process exited.
-type OrphanedLocks = HashMap<RequesterId, Vec<LockId>>;
 
 pub(super) struct LockServer {
     pub(super) local: LocalLockManager,
@@ -262,11 +259,12 @@ impl LockServer {
                 local.release(&lock_id, &requester, reply_as(Output::Boolean, answer));
             }
             Operation::ReleaseAll { requester } => {
-                self.release_orphaned(&requester);
+                self.release_orphaned_if(&requester, |_| true);
                 local.release_all(&requester, reply_as(Output::Count, answer));
             }
-            Operation::ReleaseOrphaned { requester } => {
-                self.release_orphaned(&requester);
+            Operation::ReleaseOrphaned { requester, only } => {
+                let is_selected = |id: &LockId| only.as_ref().is_none_or(|it| it.contains(id));
+                self.release_orphaned_if(&requester, is_selected);
                 reply_as(Output::Boolean, answer).send(Ok(true));
             }
             Operation::Renew { lock_id, lease } => {
@@ -493,7 +491,7 @@ impl LockServer {
     }
 
     fn notify_orphaned(&self) {
-        let left: Vec<RequesterId> = lock(&self.left).keys().cloned().collect();
+        let left = lock(&self.left).clone();
         if let Some(own) = self.own.upgrade().filter(|_| !left.is_empty()) {
             own.left(&left);
         }
@@ -511,11 +509,6 @@ impl LockServer {
             })
         };
         self.release_orphaned_if(requester, replaces);
-    }
-
-    /// Releases this requester's orphaned locks.
-    pub(super) fn release_orphaned(&self, requester: &RequesterId) {
-        self.release_orphaned_if(requester, |_| true);
     }
 
     fn release_orphaned_if(&self, requester: &RequesterId, is_selected: impl Fn(&LockId) -> bool) {

@@ -219,8 +219,8 @@ impl LockListener for Engine {
 
     fn deadlock(&self, _: &Deadlock) {}
 
-    fn left(&self, left: &[RequesterId]) {
-        *self.0.lock().unwrap() = left.to_vec();
+    fn left(&self, left: &crate::locks::OrphanedLocks) {
+        *self.0.lock().unwrap() = left.keys().cloned().collect();
     }
 
     fn table_lost(&self) -> bool {
@@ -315,7 +315,7 @@ fn what_a_dead_process_left_is_free_once_the_engine_says_so() {
     two.close();
     let (_, waiting) = acquire(&one, vec![lock_request("a", "x", LONG)]);
     assert!(waiting.recv_timeout(Duration::from_millis(50)).is_err());
-    one.release_orphaned(&RequesterId::new("c-1").unwrap(), crate::locks::Owner::Journal(1));
+    one.release_orphaned(&RequesterId::new("c-1").unwrap(), crate::locks::Owner::Journal(1), None);
     waiting.recv_timeout(LONG).unwrap().unwrap();
 }
 
@@ -387,6 +387,14 @@ fn a_request_that_arrives_while_the_server_opens_does_not_overtake_earlier_ones(
     let second = second.recv_timeout(LONG).unwrap().unwrap();
     assert!(release(&manager, &second[0].lock_id, "second"));
     assert!(third.recv_timeout(LONG).unwrap().is_ok());
+}
+
+#[test]
+fn a_release_spares_the_orphaned_locks_that_it_does_not_list() {
+    let world = World::new();
+    let (server, dying) = (world.manager(), world.manager());
+    assert!(is_free(&server, "other"));
+    orphan_contract::check_listed((&dying, || dying.close()), &server, orphan_contract::receive);
 }
 
 #[test]

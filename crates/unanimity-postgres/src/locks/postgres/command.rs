@@ -73,7 +73,7 @@ pub(super) struct Query {
 pub(super) enum QueryKind {
     /// Spares the locks of this owner's namesakes.
     ReleaseAll(RequesterId, Option<Owner>, LockReply<usize>),
-    ReleaseOrphaned(RequesterId, Owner),
+    ReleaseOrphaned(RequesterId, Owner, Option<Vec<LockId>>),
     Renew(Renewal, LockReply<bool>),
     Status(Option<ResourceId>, LockReply<Vec<LockInfo>>),
     Graph(LockReply<WaitForGraph>),

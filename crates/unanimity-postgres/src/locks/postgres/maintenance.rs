@@ -21,7 +21,7 @@ use crate::db::postgres::Demand;
 use crate::db::process;
 use crate::locks::client::Wire;
 use crate::locks::pace::Pace;
-use crate::locks::{Deadlock, RequesterId};
+use crate::locks::{Deadlock, LockId, OrphanedLocks, RequesterId};
 use crate::protocol::lock_table::owners::by_names;
 
 /// Coalesces a burst of new waits into one search.
@@ -34,9 +34,9 @@ const CYCLES_MAX: usize = 64;
 const OTHER_SESSIONS: &str =
     "SELECT session_id, process FROM lock_sessions WHERE machine = $1 AND session_id <> $2";
 const SWEEP: &str = "SELECT * FROM unanimity_lock_sweep($1, $2, $3)";
-const ORPHANED: &str = "SELECT holder_id, split_part(wait_id, '@', 2) \
+const ORPHANED: &str = "SELECT holder_id, split_part(wait_id, '@', 2), lock_id \
      FROM distributed_locks WHERE session_id = 0 \
-     UNION SELECT requester_id, split_part(wait_id, '@', 2) \
+     UNION ALL SELECT requester_id, split_part(wait_id, '@', 2), NULL \
      FROM lock_wait_queue WHERE session_id = 0";
 const REFUSE: &str = "SELECT * FROM unanimity_lock_refuse($1, $2, $3, $4)";
 const REFUSE_WAITS: &str = "SELECT * FROM unanimity_lock_refuse_waits($1, $2, $3, $4)";
@@ -205,9 +205,12 @@ async fn notify_orphaned(
         !rows.is_empty() && orphans::replace_left(inner, connection, session).await?;
     for listener in inner.driver.listeners().iter().filter(|_| !rows.is_empty()) {
         let Some(tag) = listener.journal().map(|journal| journal_tag(&journal)) else { continue };
-        let own = rows.iter().filter(|row| row.get::<_, &str>(1) == tag);
-        let left: Vec<RequesterId> =
-            own.filter_map(|row| RequesterId::new(row.get(0)).ok()).collect();
+        let mut left = OrphanedLocks::new();
+        for row in rows.iter().filter(|row| row.get::<_, &str>(1) == tag) {
+            let Ok(requester) = RequesterId::new(row.get(0)) else { continue };
+            let lock_id = row.get::<_, Option<&str>>(2).map(LockId::from_text);
+            left.entry(requester).or_default().extend(lock_id);
+        }
         if !left.is_empty() {
             has_orphaned = true;
             listener.left(&left);

@@ -363,8 +363,9 @@ impl LockManager for PostgresLockManager {
         self.release_by_name(requester, Some(owner), reply);
     }
 
-    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
-        self.query(QueryKind::ReleaseOrphaned(requester.clone(), owner), None);
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner, only: Option<&[LockId]>) {
+        let only = only.map(<[LockId]>::to_vec);
+        self.query(QueryKind::ReleaseOrphaned(requester.clone(), owner, only), None);
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {

@@ -39,6 +39,17 @@ const RELEASE_ALL: Releaser = ("unanimity_lock_release_all", "true");
 
 const RELEASE_ORPHANED: Releaser = ("unanimity_lock_release_left", "session_id = 0");
 
+/// A release takes an advisory lock for each resource, and the server's lock table is small.
+const RELEASES_MAX: usize = 256;
+
+const RELEASE_LISTED: &str = "SELECT b.* FROM ( \
+        SELECT array_agg(lock_id::text) AS ids, array_agg(resource_id::text) AS resources, \
+            array_agg(holder_id::text) AS holders \
+        FROM distributed_locks WHERE lock_id = ANY($2::text[]) AND session_id = 0 \
+        HAVING count(*) > 0 \
+     ) AS d, unanimity_lock_batch($1::bigint, d.ids, d.resources, d.holders, '{}', '{}', '{}', \
+        '{}', '{}', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL) AS b";
+
 /// Selects holders, then upgrades, then other waiters, in the order that the locking rules use. The
 /// current functions give upgrades negative positions. With older functions, any wait by a holder
 /// is an upgrade.
@@ -87,8 +98,8 @@ pub(super) async fn answer(
         QueryKind::ReleaseAll(requester, owner, _) => {
             release(inner, connection, session, (requester, *owner), RELEASE_ALL).await
         }
-        QueryKind::ReleaseOrphaned(requester, owner) => {
-            release_orphaned(inner, connection, session, (requester, *owner)).await
+        QueryKind::ReleaseOrphaned(requester, owner, only) => {
+            release_orphaned(inner, connection, session, (requester, *owner), only.as_deref()).await
         }
         QueryKind::Renew(renewal, _) => {
             let text = format!("{RENEW} RETURNING lock_id");
@@ -131,17 +142,25 @@ async fn release_orphaned(
     connection: &Connection,
     session: i64,
     (requester, owner): (&RequesterId, Owner),
+    only: Option<&[LockId]>,
 ) -> Result<Vec<Row>, QueryError> {
     inner.apply(&cancel_inherited(connection, session, (requester, owner)).await?, (session, None));
-    release(inner, connection, session, (requester, Some(owner)), RELEASE_ORPHANED).await
+    let Some(only) = only else {
+        return release(inner, connection, session, (requester, Some(owner)), RELEASE_ORPHANED)
+            .await;
+    };
+    for chunk in only.chunks(RELEASES_MAX) {
+        let ids: Vec<&str> = chunk.iter().map(LockId::as_str).collect();
+        inner.apply(&connection.query(RELEASE_LISTED, &[&session, &ids]).await?, (session, None));
+    }
+    Ok(Vec::new())
 }
 
 /// Releases a requester's locks, and returns the results that remain to be applied.
 ///
-/// The function takes an advisory lock for each resource, and the server's lock table is small. So
-/// batches first release all but 256 locks. A batch may commit asynchronously, but the function's
-/// commit makes it durable. The function goes by name alone, so batches release all locks if
-/// another journal has the same requester.
+/// Batches first release all but [`RELEASES_MAX`] locks. A batch may commit asynchronously, but the
+/// function's commit makes it durable. The function goes by name alone, so batches release all
+/// locks if another journal has the same requester.
 async fn release(
     inner: &Inner,
     connection: &Connection,
@@ -162,7 +181,8 @@ async fn release(
                 array_agg(holder_id::text) AS holders \
             FROM (SELECT lock_id, resource_id, holder_id FROM distributed_locks \
                 WHERE holder_id = $2::text AND {condition} AND NOT {is_rival} \
-                OFFSET CASE WHEN {has_rival} THEN 0 ELSE 256 END LIMIT 256) AS d \
+                OFFSET CASE WHEN {has_rival} THEN 0 ELSE {RELEASES_MAX} END \
+                LIMIT {RELEASES_MAX}) AS d \
             HAVING count(*) > 0) \
          SELECT * FROM {function}($1::bigint, $2::text) \
             WHERE NOT EXISTS (SELECT FROM excess) AND NOT {has_rival} \

@@ -206,7 +206,8 @@ impl LockManager for ReplicatedLockManager {
         });
     }
 
-    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner, only: Option<&[LockId]>) {
+        let only: Option<BTreeSet<&LockId>> = only.map(|ids| ids.iter().collect());
         let listeners = self.shared.driver().listeners();
         let journals: BTreeSet<_> = listeners
             .iter()
@@ -214,7 +215,9 @@ impl LockManager for ReplicatedLockManager {
             .filter(|it| Owner::of_journal(it) == owner)
             .collect();
         let orphaned: Vec<_> = journals.iter().flat_map(|it| self.shared.orphaned(it)).collect();
-        let own = orphaned.into_iter().filter(|(holder, _)| holder == requester);
+        let own = orphaned.into_iter().filter(|(holder, id)| {
+            holder == requester && only.as_ref().is_none_or(|it| it.contains(id))
+        });
         self.shared
             .enqueue(own.map(|(requester, lock_id)| Command::Release { lock_id, requester }));
     }

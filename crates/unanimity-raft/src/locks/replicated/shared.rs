@@ -28,6 +28,7 @@ use super::super::{
 use crate::base::clock;
 use crate::base::reply::Reply;
 use crate::cluster::{ClusterError, ReplicatedLog};
+use crate::locks::OrphanedLocks;
 use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
@@ -374,10 +375,12 @@ impl Shared {
     pub(super) fn notify_orphaned(&self) {
         for listener in self.driver.listeners() {
             let Some(journal) = listener.journal() else { continue };
-            let left: BTreeSet<_> =
-                self.orphaned(&journal).into_iter().map(|(holder, _)| holder).collect();
+            let mut left = OrphanedLocks::new();
+            for (holder, lock_id) in self.orphaned(&journal) {
+                left.entry(holder).or_default().push(lock_id);
+            }
             if !left.is_empty() {
-                listener.left(&left.into_iter().collect::<Vec<_>>());
+                listener.left(&left);
             }
         }
     }

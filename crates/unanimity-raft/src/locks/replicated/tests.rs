@@ -502,6 +502,17 @@ fn a_timeout_or_lease_beyond_the_range_of_the_clock_never_expires() {
 }
 
 #[test]
+fn a_release_spares_the_orphaned_locks_that_it_does_not_list() {
+    let world = World::new();
+    let (a, b) = (world.process("a"), world.process("b"));
+    orphan_contract::check_listed(
+        (&*a.manager, || world.cluster.kill(&a.node)),
+        &*b.manager,
+        receive,
+    );
+}
+
+#[test]
 fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
     let world = World::new();
     let (a, b) = (world.process("a"), world.process("b"));

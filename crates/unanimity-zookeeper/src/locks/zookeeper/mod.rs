@@ -357,7 +357,7 @@ impl ZooKeeperLockManager {
                 Released::Done { was_held } => count += usize::from(was_held),
             }
         }
-        self.shared.release_orphaned(requester, owner);
+        self.shared.release_orphaned(requester, owner, None);
         let release = self.shared.release(held);
         self.shared.start(async move {
             let released: Result<Vec<bool>, LockError> = release.await.into_iter().collect();
@@ -425,8 +425,8 @@ impl LockManager for ZooKeeperLockManager {
         self.release_by_name(requester, Some(owner), reply);
     }
 
-    fn release_orphaned(&self, requester: &RequesterId, owner: Owner) {
-        self.shared.release_orphaned(requester, Some(owner));
+    fn release_orphaned(&self, requester: &RequesterId, owner: Owner, only: Option<&[LockId]>) {
+        self.shared.release_orphaned(requester, Some(owner), only);
     }
 
     fn leave_behind(&self, lock_id: &LockId, requester: &RequesterId) {

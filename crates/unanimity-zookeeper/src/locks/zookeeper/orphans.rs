@@ -21,9 +21,10 @@ use super::shared::SharedManager;
 use super::snapshot;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::locks::OrphanedLocks;
 use crate::locks::client::Wire;
 use crate::model::ids::ClusterId;
-use crate::model::lock::{Owner as LockOwner, RequesterId};
+use crate::model::lock::{LockId, Owner as LockOwner, RequesterId};
 use crate::protocol::lock_table::owners::are_rivals;
 
 #[derive(Default)]
@@ -59,8 +60,14 @@ impl SharedManager {
     }
 
     /// Deletes the companions that other sessions have left to a requester, except those of another
-    /// journal than `owner`.
-    pub(super) fn release_orphaned(&self, requester: &RequesterId, owner: Option<LockOwner>) {
+    /// journal than `owner`. `only` has their paths.
+    pub(super) fn release_orphaned(
+        &self,
+        requester: &RequesterId,
+        owner: Option<LockOwner>,
+        only: Option<&[LockId]>,
+    ) {
+        let only: Option<HashSet<&str>> = only.map(|ids| ids.iter().map(LockId::as_str).collect());
         let mut companions = lock(&self.orphans.companions);
         let Some(paths) = companions.remove(requester) else { return };
         let is_own = |path: &String| {
@@ -72,7 +79,9 @@ impl SharedManager {
             companions.insert(requester.clone(), others);
         }
         drop(companions);
-        self.delete_companions(own.into_iter().collect());
+        // The next audit finds the others again.
+        let is_listed = |path: &String| only.as_ref().is_none_or(|it| it.contains(path.as_str()));
+        self.delete_companions(own.into_iter().filter(is_listed).collect());
         // Their process may have exited, and still have its ephemeral nodes.
         self.orphans.audit_due.notify_one();
     }
@@ -100,15 +109,16 @@ impl SharedManager {
         let Ok(found) = self.read_orphaned(session).await else { return };
         let (kept, found) = found.into_iter().partition(|(_, path)| is_kept(path));
         self.replace_kept(session, kept);
-        let mut by_journal: HashMap<ClusterId, HashSet<RequesterId>> = HashMap::new();
+        let mut by_journal: HashMap<ClusterId, OrphanedLocks> = HashMap::new();
         for (details, path) in found {
             let Some(journal) = details.journal else { continue };
+            let id = LockId::from_text(&path);
             self.remember_paths(&details.requester, vec![path]);
-            by_journal.entry(journal).or_default().insert(details.requester);
+            by_journal.entry(journal).or_default().entry(details.requester).or_default().push(id);
         }
         for listener in self.driver().listeners() {
             if let Some(left) = listener.journal().and_then(|journal| by_journal.get(&journal)) {
-                listener.left(&left.iter().cloned().collect::<Vec<_>>());
+                listener.left(left);
             }
         }
     }

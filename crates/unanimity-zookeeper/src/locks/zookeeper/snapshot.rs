@@ -375,7 +375,7 @@ pub(super) fn graph(snapshots: &[QueueSnapshot], confirmed: Option<&BTreeSet<Edg
     graph
 }
 
-/// The wait-for graph by requester, with the first blockers of each waiter.
+/// The wait-for graph by requester, with the first blockers of each wait that is not left out.
 pub(super) fn wait_for(snapshots: &[QueueSnapshot]) -> WaitForGraph {
     let mut graph: BTreeMap<RequesterId, BTreeSet<RequesterId>> = BTreeMap::new();
     let waiting = |queue: &Queue| queue.entries().len() - queue.granted();
