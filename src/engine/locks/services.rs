@@ -87,7 +87,7 @@ pub(crate) fn start(core: &Arc<Core>) {
             // After an outage, the record is updated when the manager connects.
             drop(timeout(INTERVAL, answer_of(|reply| manager.reach(INTERVAL, reply))).await);
         }
-        match timeout(READ_MAX, core.compare_services(false)).await {
+        match timeout(READ_MAX, core.compare_services()).await {
             Ok(Ok(true)) => sleep(2 * INTERVAL).await,
             Ok(Ok(false)) | Err(_) => {}
             Ok(Err(error)) => {
@@ -111,7 +111,7 @@ async fn watch(core: Weak<Core>) {
             || !own.lacks.is_empty()
             || round.is_multiple_of(QUIET_INTERVALS)
             || lock(&core.services.0).recorded != Some(own);
-        if is_due && let Err(error) = core.compare_services(false).await {
+        if is_due && let Err(error) = core.compare_services().await {
             tracing::debug!(%error, "could not read the records of the other services");
         }
     }
@@ -129,11 +129,17 @@ impl Core {
         Some(own)
     }
 
-    /// Returns whether another service must yield to this one. A read at a node of a cluster may
-    /// lag unless it follows a write, so one that `confirms` a rejection always writes.
-    async fn compare_services(&self, confirms: bool) -> Result<bool, JournalError> {
+    /// Compares again before a rejection. The records at a node of a cluster may lag, but a lookup
+    /// waits until the node is current.
+    async fn confirm_services(&self) -> Result<bool, JournalError> {
+        answer_of(|reply| self.ports.journal.find_all(Vec::new(), reply)).await?;
+        self.compare_services().await
+    }
+
+    /// Returns whether another service must yield to this one.
+    async fn compare_services(&self) -> Result<bool, JournalError> {
         let Some(own) = self.own_record() else { return Ok(false) };
-        let is_recorded = !confirms && lock(&self.services.0).recorded.as_ref() == Some(&own);
+        let is_recorded = lock(&self.services.0).recorded.as_ref() == Some(&own);
         let text = if is_recorded { None } else { serde_json::to_string(&own).ok() };
         let entries = answer_of(|reply| self.ports.journal.services(text, reply)).await?;
         let records: Vec<ServiceRecord> =
@@ -160,7 +166,7 @@ impl Core {
         submission.has_compared_services = true;
         self.ports.runtime.spawn_boxed(async move {
             // Without a response, the earlier findings reject the request.
-            drop(timeout(READ_MAX, core.compare_services(true)).await);
+            drop(timeout(READ_MAX, core.confirm_services()).await);
             core.post(Message::Submit(submission));
         });
     }
@@ -181,7 +187,7 @@ impl Coordinator {
     pub fn lock_objections(&self, reply: EngineReply<Vec<String>>) {
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {
-            drop(timeout(READ_MAX, core.compare_services(true)).await);
+            drop(timeout(READ_MAX, core.confirm_services()).await);
             let objections = lock(&core.services.0).protected.values().cloned().collect();
             reply.send(Ok(objections));
         });
