@@ -143,7 +143,7 @@ impl Core {
         self.find_stored(id, reply);
     }
 
-    /// `left` has the locks that are already orphaned or lost.
+    /// Releases a coordination's orphaned locks unless it is open. `left` has those known so far.
     pub(crate) fn release_if_over(&self, id: &CoordinationId, left: Vec<LockId>) {
         let requester = RequesterId::from(id);
         let reply = self.reply(move |core, found: Result<Option<Found>, EngineError>| {

@@ -254,6 +254,8 @@ fn each_open_transaction_that_may_have_borrowed_a_lock_keeps_others_out() {
     assert!(matches!(adopter.wait(), Err(LockError::Cancelled)));
 
     let owner = Owner::of_journal(&journal());
+    // An inherited place that is not listed stays.
+    survivor.manager.release_orphaned(&requester("oldest"), owner, Some(&[]));
     survivor.manager.release_orphaned(&requester("old"), owner, None);
     survivor.manager.release_orphaned(&requester("new"), owner, None);
     assert_eq!(holders(&survivor, "s/k"), ["oldest"]);

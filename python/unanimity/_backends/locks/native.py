@@ -420,7 +420,7 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
 
         The result is a dict. Each key is the `requester_id` of a request that is waiting for a
         lock, and its value lists the ids of the requesters that block it. Like deadlock detection,
-        it omits the wait of a repeated request that lacks some of its id's locks.
+        it omits the wait of a request whose id has other locks from another attempt.
         """
         self._attach_to_loop()
         waits = await _rows_of(self._native.wait_for_graph())

@@ -36,7 +36,7 @@ const OTHER_SESSIONS: &str =
 const SWEEP: &str = "SELECT * FROM unanimity_lock_sweep($1, $2, $3)";
 const ORPHANED: &str = "SELECT holder_id, split_part(wait_id, '@', 2), lock_id \
      FROM distributed_locks WHERE session_id = 0 \
-     UNION ALL SELECT requester_id, split_part(wait_id, '@', 2), NULL \
+     UNION ALL SELECT requester_id, split_part(wait_id, '@', 2), wait_id \
      FROM lock_wait_queue WHERE session_id = 0";
 const REFUSE: &str = "SELECT * FROM unanimity_lock_refuse($1, $2, $3, $4)";
 const REFUSE_WAITS: &str = "SELECT * FROM unanimity_lock_refuse_waits($1, $2, $3, $4)";
@@ -208,8 +208,7 @@ async fn notify_orphaned(
         let mut left = OrphanedLocks::new();
         for row in rows.iter().filter(|row| row.get::<_, &str>(1) == tag) {
             let Ok(requester) = RequesterId::new(row.get(0)) else { continue };
-            let lock_id = row.get::<_, Option<&str>>(2).map(LockId::from_text);
-            left.entry(requester).or_default().extend(lock_id);
+            left.entry(requester).or_default().push(LockId::from_text(row.get(2)));
         }
         if !left.is_empty() {
             has_orphaned = true;

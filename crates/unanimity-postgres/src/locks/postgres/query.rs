@@ -42,10 +42,11 @@ const RELEASE_ORPHANED: Releaser = ("unanimity_lock_release_left", "session_id =
 /// A release takes an advisory lock for each resource, and the server's lock table is small.
 const RELEASES_MAX: usize = 256;
 
+/// The addition keeps the planner from reading all orphans through their own index.
 const RELEASE_LISTED: &str = "SELECT b.* FROM ( \
         SELECT array_agg(lock_id::text) AS ids, array_agg(resource_id::text) AS resources, \
             array_agg(holder_id::text) AS holders \
-        FROM distributed_locks WHERE lock_id = ANY($2::text[]) AND session_id = 0 \
+        FROM distributed_locks WHERE lock_id = ANY($2::text[]) AND session_id + 0 = 0 \
         HAVING count(*) > 0 \
      ) AS d, unanimity_lock_batch($1::bigint, d.ids, d.resources, d.holders, '{}', '{}', '{}', \
         '{}', '{}', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL) AS b";
@@ -144,13 +145,15 @@ async fn release_orphaned(
     (requester, owner): (&RequesterId, Owner),
     only: Option<&[LockId]>,
 ) -> Result<Vec<Row>, QueryError> {
-    inner.apply(&cancel_inherited(connection, session, (requester, owner)).await?, (session, None));
+    let only: Option<Vec<&str>> = only.map(|ids| ids.iter().map(LockId::as_str).collect());
+    let granted =
+        cancel_inherited(connection, session, (requester, owner), only.as_deref()).await?;
+    inner.apply(&granted, (session, None));
     let Some(only) = only else {
         return release(inner, connection, session, (requester, Some(owner)), RELEASE_ORPHANED)
             .await;
     };
-    for chunk in only.chunks(RELEASES_MAX) {
-        let ids: Vec<&str> = chunk.iter().map(LockId::as_str).collect();
+    for ids in only.chunks(RELEASES_MAX) {
         inner.apply(&connection.query(RELEASE_LISTED, &[&session, &ids]).await?, (session, None));
     }
     Ok(Vec::new())

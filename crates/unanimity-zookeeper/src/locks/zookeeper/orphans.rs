@@ -60,7 +60,7 @@ impl SharedManager {
     }
 
     /// Deletes the companions that other sessions have left to a requester, except those of another
-    /// journal than `owner`. `only` has their paths.
+    /// journal than `owner`. If `only` is given, deletes only the companions at those paths.
     pub(super) fn release_orphaned(
         &self,
         requester: &RequesterId,
@@ -79,7 +79,7 @@ impl SharedManager {
             companions.insert(requester.clone(), others);
         }
         drop(companions);
-        // The next audit finds the others again.
+        // The next audit finds the unlisted ones again, such as those of a lock that was just lost.
         let is_listed = |path: &String| only.as_ref().is_none_or(|it| it.contains(path.as_str()));
         self.delete_companions(own.into_iter().filter(is_listed).collect());
         // Their process may have exited, and still have its ephemeral nodes.

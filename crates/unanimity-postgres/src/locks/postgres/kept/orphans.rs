@@ -33,7 +33,8 @@ const BEHIND_KEPT: &str = "SELECT q.wait_id FROM lock_wait_queue q \
 const CANCEL_INHERITED: &str = "SELECT b.* FROM ( \
         SELECT array_agg(wait_id::text) AS waits, array_agg(resource_id::text) AS resources \
         FROM lock_wait_queue WHERE requester_id = $2::text AND session_id = 0 \
-        AND NOT unanimity_lock_rivals(wait_id, $3::text) HAVING count(*) > 0 \
+        AND NOT unanimity_lock_rivals(wait_id, $3::text) \
+        AND ($4::text[] IS NULL OR wait_id = ANY($4)) HAVING count(*) > 0 \
      ) AS w, unanimity_lock_batch($1::bigint, '{}', '{}', '{}', w.waits, w.resources, '{}', '{}', \
         '{}', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL) AS b";
 
@@ -116,7 +117,8 @@ pub(in crate::locks::postgres) async fn cancel_inherited(
     connection: &Connection,
     session: i64,
     (requester, owner): (&RequesterId, Owner),
+    only: Option<&[&str]>,
 ) -> Result<Vec<Row>, QueryError> {
     let owner = format!("#{owner}");
-    connection.query(CANCEL_INHERITED, &[&session, &requester.as_str(), &owner]).await
+    connection.query(CANCEL_INHERITED, &[&session, &requester.as_str(), &owner, &only]).await
 }
