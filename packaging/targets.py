@@ -3,8 +3,7 @@
 `python packaging/targets.py wheels [NAME...]` writes wheels into `target/wheels`: without names,
 for every system that Linux can build for. `native` is the system that this runs on.
 `python packaging/targets.py check NAME...` only asks the compiler. zig is the linker and the C
-compiler. The standard library of a target comes from rustup, or is compiled from its source, which
-Debian has as a package.
+compiler. The standard library of a target comes from rustup.
 """
 
 from __future__ import annotations
@@ -26,8 +25,6 @@ BUILT = ROOT / "target" / "wheels"
 FRAMEWORKS = ROOT / "target" / "frameworks"
 # Larger wheels are rejected, so that installation takes only seconds.
 WHEEL_BYTES_MAX = 25 << 20
-DEBIAN_RUSTC = Path("/usr/bin/rustc")
-DEBIAN_SOURCE = Path("/usr/lib/rustlib/src/rust/library")
 
 
 class Target(NamedTuple):
@@ -49,34 +46,24 @@ TARGETS = {
 }
 
 
-def environment(target: Target) -> dict[str, str]:
-    """Return the environment variables with which cargo finds a standard library for the target."""
-    found = dict(os.environ)
+def require_library(target: Target) -> None:
+    """Exit unless Rust's standard library for the target is installed."""
     command = ["rustc", "--print", "target-libdir", "--target", target.triple]
     folder = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
-    if folder and Path(folder).is_dir():
-        return found
-    if not (DEBIAN_RUSTC.exists() and DEBIAN_SOURCE.exists()):
+    if not (folder and Path(folder).is_dir()):
         raise SystemExit(
-            f"there is no standard library for {target.triple}. With rustup, run "
-            f"`rustup target add {target.triple}`; on Debian, "
-            "`apt-get install rustc-web rust-web-src`"
+            f"there is no standard library for {target.triple}; "
+            f"run `rustup target add {target.triple}`"
         )
-    found |= {
-        "RUSTC": str(DEBIAN_RUSTC),
-        # Compiling the standard library counts as unstable.
-        "RUSTC_BOOTSTRAP": "1",
-        "CARGO_UNSTABLE_BUILD_STD": "std,panic_abort,panic_unwind",
-    }
-    return found
 
 
 def check(target: Target) -> None:
     """Check that all of the package's code compiles for the target."""
+    require_library(target)
     # Use the wheels' profile, so that both share the artifacts built for the host.
     command = ["cargo-zigbuild", "check", "--package", "unanimity-python", "--profile", "wheel"]
     # Nothing is linked, so any Python will do.
-    variables = environment(target) | {"PYO3_NO_PYTHON": "1"}
+    variables = os.environ | {"PYO3_NO_PYTHON": "1"}
     # zig rejects a C library that embeds its build time.
     variables[f"CFLAGS_{target.triple.replace('-', '_')}"] = "-Wno-date-time"
     subprocess.run([*command, "--target", target.triple], cwd=ROOT, env=variables, check=True)
@@ -91,11 +78,12 @@ def native() -> Target:
 
 def build_wheel(target: Target, profile: str = "wheel", into: Path = BUILT) -> Path:
     """Build a wheel for every supported version of CPython."""
+    require_library(target)
     (ROOT / "target").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "target") as place:
         command = ["maturin", "build", "--profile", profile, "--target", target.triple]
         command += ["--interpreter", sys.executable, "--out", place]
-        variables = environment(target)
+        variables = dict(os.environ)
         if target.tag:
             command.append("--zig")
         if target.tag.startswith("macosx"):
