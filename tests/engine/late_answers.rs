@@ -1,6 +1,7 @@
 //! Tests late responses. From the journal: a decision that is confirmed while the engine closes,
 //! and a duplicate begin whose original was adopted from another process in the meantime. From a
-//! store: all waiting work proceeds once the store is back.
+//! store: all waiting work proceeds once the store is back. Also tests a removal that the journal
+//! runs late.
 //!
 //! Uses the real engine and a real journal, whose responses the test holds back. Responses that
 //! arrive after a timeout are tested in the engine's simulation (`timeouts_test`).
@@ -10,14 +11,17 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use unanimity::base::reply::Reply;
+use unanimity::cluster::ClusterError;
+use unanimity::consensus::{Begin, Consensus, DecisionStatus, Proposal};
 use unanimity::engine::operator::open_work::OpenWork;
 use unanimity::engine::{Coordinator, EngineError, Options, Ports};
 use unanimity::journal::{
     Answer, AnswerSink, Append, Durability, HistoryFilter, Journal, JournalError, JournalOptions,
-    JournalStatus, OpenCoordination, Removable, SqliteJournal, StoredCoordination,
+    JournalStatus, NoteChange, NoteList, OpenCoordination, Removable, SqliteJournal,
+    StoredCoordination,
 };
 use unanimity::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
-use unanimity::model::outcome::{Acknowledgement, CoordinationResult, OutcomeKind, Vote};
+use unanimity::model::outcome::{Acknowledgement, CoordinationResult, Decision, OutcomeKind, Vote};
 use unanimity::model::record::Record;
 use unanimity::model::request::{CoordinationRequest, CoordinationType, RequestParts};
 use unanimity::model::step::{StepAnswer, TransientCause};
@@ -147,7 +151,18 @@ impl Journal for LateJournal {
         at_most: u64,
         reply: Reply<Result<u64, JournalError>>,
     ) {
+        // As if the request had waited in a queue until all of these were old enough.
+        let age = if matches!(removable, Removable::WithIds(_)) { Duration::ZERO } else { age };
         self.inner.retain_some(age, removable, at_most, reply);
+    }
+
+    fn notes(
+        &self,
+        change: NoteChange,
+        prefix: &'static str,
+        reply: Reply<Result<NoteList, JournalError>>,
+    ) {
+        self.inner.notes(change, prefix, reply);
     }
 
     fn count_ended(
@@ -250,6 +265,24 @@ impl Participant for UnreachableStore {
     }
 }
 
+/// A cluster that fails to remove decisions, and notifies the test of each attempt.
+struct RetainingCluster(mpsc::Sender<()>);
+
+impl Consensus for RetainingCluster {
+    fn propose(&self, _: &CoordinationId, _: Decision, _: Value, reply: Reply<Proposal>) {
+        reply.send(Proposal::Taken);
+    }
+
+    fn read(&self, _: &CoordinationId, reply: Reply<DecisionStatus>) {
+        reply.send(DecisionStatus::Unknown);
+    }
+
+    fn forget(&self, _: Vec<(CoordinationId, Begin)>, reply: Reply<Result<(), ClusterError>>) {
+        let _ = self.0.send(());
+        reply.send(Err(ClusterError::NoQuorum { message: "away".to_owned() }));
+    }
+}
+
 /// An engine whose decisions for `late` are written, but not acknowledged until
 /// [`LateEngine::release`].
 struct LateEngine {
@@ -263,7 +296,7 @@ fn start(confirm_wait: Duration) -> LateEngine {
 }
 
 fn start_on(path: &str, kind: &'static str, options: Options) -> LateEngine {
-    start_with(path, kind, options, Arc::new(SilentStore::default()))
+    start_with(path, kind, options, Arc::new(SilentStore::default()), None)
 }
 
 fn start_with(
@@ -271,6 +304,7 @@ fn start_with(
     kind: &'static str,
     options: Options,
     silent: Arc<dyn Participant>,
+    consensus: Option<Arc<dyn Consensus>>,
 ) -> LateEngine {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let held_answers =
@@ -286,7 +320,7 @@ fn start_with(
     let ports = Ports {
         journal: Arc::new(journal),
         stores: vec![named("left", Arc::new(MemoryStore::new("left"))), named("silent", silent)],
-        consensus: None,
+        consensus,
         bus: None,
         event_bus: None,
         alerting: None,
@@ -414,7 +448,7 @@ fn all_that_wait_for_a_store_are_served_when_it_is_back_however_long_their_own_p
     let options = Options { retry_base: pause, retry_cap: pause, ..Options::default() };
     let (asked, questions) = mpsc::channel();
     let store = Arc::new(UnreachableStore { is_away: true.into(), asked: asked.into() });
-    let held = start_with("memory:", "none", options, Arc::clone(&store) as _);
+    let held = start_with("memory:", "none", options, Arc::clone(&store) as _, None);
     let kinds = ["two_phase_commit", "saga_orchestration", "eventual_consistency"];
     let begin = |number: usize| {
         let kind = kinds[number % kinds.len()];
@@ -433,5 +467,25 @@ fn all_that_wait_for_a_store_are_served_when_it_is_back_however_long_their_own_p
     for result in &results {
         assert_eq!(told(result), (OutcomeKind::Committed, None));
     }
+    held.engine.shut_down();
+}
+
+#[test]
+fn a_late_removal_leaves_no_decision_in_the_cluster_without_its_coordination() {
+    let options = Options {
+        retention: Some(Duration::from_millis(1)),
+        is_retention_configured: true,
+        retention_interval: Duration::from_millis(200),
+        ..Options::default()
+    };
+    let (asked, attempts) = mpsc::channel();
+    let (store, cluster) = (Arc::new(SilentStore::default()), Arc::new(RetainingCluster(asked)));
+    let held = start_with("memory:", "none", options, store, Some(cluster));
+    assert_eq!(told(&held.coordinate("old", "left", 30.0)).0, OutcomeKind::Committed);
+    attempts.recv_timeout(Duration::from_secs(60)).unwrap();
+    let (sender, found) = mpsc::channel();
+    let id = CoordinationId::new("old").unwrap();
+    held.engine.status(id, Reply::new(move |status| sender.send(status).unwrap()));
+    assert!(found.recv_timeout(Duration::from_secs(60)).unwrap().unwrap().is_some());
     held.engine.shut_down();
 }

@@ -2,10 +2,10 @@
 //!
 //! Only the journal's record leads to a decision, so the decision goes first, and an interrupted
 //! removal can be repeated. That is safe because the coordination has finished, and the journal
-//! has its decision. Only the journal knows whether an open run still needs one of its parts, so
-//! the decisions of parts go afterwards.
+//! has its decision. A part that the journal keeps for an open run therefore loses its decision in
+//! the consensus service, as it loses its records in the stores.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::consensus::Begin;
 use crate::engine::clock::Clock;
 use crate::engine::error::EngineError;
 use crate::journal::StoredCoordination;
-use crate::journal::removal::{Removal, whole_of};
+use crate::journal::removal::Removal;
 use crate::model::request::CoordinationRequest;
 
 use super::round::{Purpose, Round};
@@ -26,25 +26,16 @@ impl Round {
         &mut self,
         removal: &mut Removal,
         found: &[&StoredCoordination],
-        requests: Vec<Arc<CoordinationRequest>>,
+        mut requests: Vec<Arc<CoordinationRequest>>,
         age: Duration,
     ) -> Result<u64, EngineError> {
-        let chosen: HashSet<_> = requests.iter().map(|it| &it.id).collect();
         let until = Clock::start().now() - age;
-        let (certain, others): (Vec<_>, Vec<_>) = found
-            .iter()
-            .filter(|it| self.consensus.is_some() && chosen.contains(&it.request.id))
-            .partition(|it| had_ended(it, until) && whole_of(&it.request).is_none());
-        self.forget_decisions(&certain).await?;
-        let removed = removal.remove(&*self.journal, requests, age).await?;
-        for some in others.chunks(PAGE).filter(|_| removed > 0) {
-            let ids = some.iter().map(|it| it.request.id.clone()).collect();
-            let gone = answer_of(|reply| self.journal.find_unknown(ids, reply)).await?;
-            let gone: Vec<_> =
-                some.iter().copied().filter(|it| gone.contains(&it.request.id)).collect();
-            self.forget_decisions(&gone).await?;
-        }
-        Ok(removed)
+        let old = found.iter().filter(|it| had_ended(it, until));
+        let old: HashMap<_, _> = old.map(|it| (&it.request.id, *it)).collect();
+        // The journal reads the clock later, and would remove more than these.
+        requests.extract_if(.., |it| !old.contains_key(&it.id)).for_each(|it| removal.keep(&it));
+        self.forget_decisions(&requests.iter().map(|it| old[&it.id]).collect::<Vec<_>>()).await?;
+        Ok(removal.remove(&*self.journal, requests, age).await?)
     }
 
     /// Removes the decisions of these finished coordinations.

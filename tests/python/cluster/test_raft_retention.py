@@ -16,7 +16,7 @@ import forked
 from ledger import request
 from servers.journal_databases import journal_dsn
 from servers.server_places import free_ports
-from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore
+from unanimity import CoordinationService, MemoryStore, RaftConsensusService, SqliteStore, durable
 from unanimity.cli.services import call_service
 from unanimity.stores import PostgresStore
 from waiting import until
@@ -176,21 +176,49 @@ async def test_retention_removes_only_the_decisions_of_its_own_begins(config) ->
         assert await decided(service, *ids, *others) == list(others)
 
 
-async def test_retention_waits_for_a_cluster_that_is_unavailable(config, caplog) -> None:
+async def finish_a_transaction(config) -> str:
     async with memory_service(config) as service:
         assert (await service.coordinate_transaction(request("t1"))).success
+    return "t1"
+
+
+@durable.workflow
+async def put_and_continue(is_first: bool) -> None:
+    if is_first:
+        async with durable.transaction() as tx:
+            tx.on("left").put("ada", 1)
+            tx.on("right").put("ada", 1)
+        await durable.continue_as_new(put_and_continue, False)
+    await durable.publish("continued", True)
+    await durable.sleep(3_600)
+
+
+async def finish_a_part_of_an_open_run(config) -> str:
+    stores = {name: MemoryStore(name) for name in ("left", "right")}
+    service = CoordinationService.from_config(config, stores, workflows=[put_and_continue])
+    async with service:
+        run = await service.start_workflow(put_and_continue, True, id="run")
+        await until(lambda: run.latest("continued"))
+        (part,) = [it for it in await service.history() if it.coordination_id != "run"]
+        assert await decided(service, part.coordination_id)
+    return part.coordination_id
+
+
+@pytest.mark.parametrize("finish", [finish_a_transaction, finish_a_part_of_an_open_run])
+async def test_retention_waits_for_a_cluster_that_is_unavailable(config, caplog, finish) -> None:
+    id = await finish(config)
     retention = {"finished_days": SECOND / 10, "retention_interval_seconds": 0.1}
     async with memory_service(config, retention=retention, cluster_client=True) as client:
         await until(lambda: "could not remove the decisions" in caplog.text)
-        assert await client.get_coordination_status("t1") is not None
+        assert await client.get_coordination_status(id) is not None
         (node,) = config["consensus"]["cluster_nodes"]
         async with RaftConsensusService(node, [node], data_dir="raft") as raft:
 
             async def is_removed() -> bool:
-                return await client.get_coordination_status("t1") is None
+                return await client.get_coordination_status(id) is None
 
             await until(is_removed)
-            assert await raft.get_consensus_status("t1") is None
+            assert await raft.get_consensus_status(id) is None
 
 
 async def test_retention_runs_although_no_service_lives_for_an_interval(config) -> None:
