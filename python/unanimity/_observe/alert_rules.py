@@ -375,8 +375,9 @@ def _lost_majority(evidence: _RuleInput, is_firing: bool) -> Finding | None:
         return None
     node, unreachable = evidence.reading.lost_majority
     whom = f" (unreachable nodes: {', '.join(unreachable)})" if unreachable else ""
+    who = f"node {node}" if node else "this client"
     return Finding(
-        f"node {node} cannot reach a majority of the cluster, so it cannot make decisions{whom}; "
+        f"{who} cannot reach a majority of the cluster, so it cannot make decisions{whom}; "
         "run `unanimity raft status --config FILE`, start the nodes that are down, and check the "
         "network between them",
         {"node_id": node, "unreachable": list(unreachable)},

@@ -157,6 +157,11 @@ def test_a_lost_majority_fires_immediately_and_lists_the_unreachable_nodes() -> 
     assert clock.for_seconds(310) == [("lost_majority", "resolved")]
 
 
+def test_a_lost_majority_is_reported_by_a_client_that_has_no_node_id() -> None:
+    (alert,) = Clock().hear(lost_majority=("", ("b",)))
+    assert alert.message.startswith("this client cannot reach a majority")
+
+
 def test_a_member_is_reported_after_a_long_silence_but_not_during_a_restart() -> None:
     clock = Clock()
     assert clock.for_seconds(50, members_gone=("b",)) == []
