@@ -94,7 +94,7 @@ def test(arguments: list[str]) -> None:
 def main() -> None:
     """Run the command line."""
     PLACE.mkdir(parents=True, exist_ok=True)
-    # Another compiler would otherwise replace the files that the other builds share.
+    # The cross build would otherwise replace the files that the other builds share.
     os.environ["CARGO_TARGET_DIR"] = str(PLACE / "build")
     os.environ.pop("PYO3_PYTHON", None)
     wheel = targets.build_wheel(targets.TARGETS["windows"], "demo", PLACE)

@@ -161,7 +161,8 @@ class ServiceInspection:
     async def locks_graph(self) -> WaitGraph:
         """Return a graph that shows which lock requesters are waiting for which lock holders.
 
-        If you display the graph in a notebook, the diagram highlights deadlocks.
+        If you display the graph in a notebook, the diagram highlights deadlocks. Like deadlock
+        detection, the graph omits the wait of a request whose id has locks from another attempt.
 
         Raises `InvalidRequest` if a custom lock manager does not implement `wait_for_graph()`.
         """
