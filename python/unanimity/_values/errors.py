@@ -24,7 +24,7 @@ from .names import is_instance, loaded_class, name_of, names_of, short_name, sho
 from .problems import Problem
 from .reader import Reader
 from .tags import untagged
-from .tracebacks import RemoteTraceback
+from .tracebacks import RemoteTraceback, linked_errors
 from .type_hints.hints import ANY
 from .writer import Writer
 
@@ -111,6 +111,17 @@ class _Recorder:
             record["cause"] = self.record(error.__cause__)
         elif error.__context__ is not None and (is_rebuilt or not error.__suppress_context__):
             record["context"] = self.record(error.__context__)
+        hidden = None if "context" in record else error.__context__
+        if hidden is not None and hidden is not error.__cause__:
+            self._add_secrets(hidden)
+
+    def _add_secrets(self, hidden: BaseException) -> None:
+        """Collect the credentials of an error that is not recorded, but may have been quoted."""
+        for one in linked_errors(hidden):
+            with suppress(Exception):
+                if http_errors.is_http_error(one):
+                    self.has_http_error = True
+                    self.secrets |= http_errors.secrets_of(one)
 
     def _value(self, value: Any) -> Any:
         try:

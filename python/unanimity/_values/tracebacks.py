@@ -283,7 +283,7 @@ class _Formatter:
             try:
                 if http_errors.is_http_error(one):
                     self._has_http_error = True
-                    self.secrets |= http_errors.secrets_of(one)
+                    self.secrets |= {it for it, _ in http_errors.secrets_of(one)}
             except Exception:
                 self.secrets.add(UNKNOWN)
 

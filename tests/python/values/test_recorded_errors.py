@@ -336,6 +336,22 @@ def test_failed_attempts_leave_no_credentials_in_the_journal(url: str, tmp_path:
     assert SECRET.encode() not in contents
 
 
+def _wrapped_error_of_httpx(url: str, cause: Exception | None) -> None:
+    import httpx
+
+    with httpx.Client(trust_env=False, headers=HEADERS) as client:
+        try:
+            client.get(f"{url}/a?token={SECRET}&page=2").raise_for_status()
+        except httpx.HTTPStatusError as error:
+            raise PaymentError(f"{error}: {error.response.text}") from cause
+
+
+@pytest.mark.parametrize("cause", [None, KeyError("other")])
+def test_an_error_that_hides_a_clients_error_does_not_repeat_its_credentials(url, cause) -> None:
+    for got in both_ways(lambda: _wrapped_error_of_httpx(url, cause)):
+        assert "/a?token=***&page=2" in str(got) and '"code": "gone"' in str(got)
+
+
 def test_a_timeout_of_requests() -> None:
     import requests
 

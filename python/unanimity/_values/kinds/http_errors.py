@@ -62,7 +62,7 @@ def take_parts(
     return parts
 
 
-def secrets_of(error: BaseException) -> set[str]:
+def secrets_of(error: BaseException) -> set[tuple[str, bool]]:
     """Return the credentials of an error's request, without reading its response."""
     secrets: set[tuple[str, bool]] = set()
     taker = _PartExtractor(secrets)
@@ -71,7 +71,7 @@ def secrets_of(error: BaseException) -> set[str]:
         taker.headers(vars(error).get("hdrs"), str(vars(error).get("url") or ""))
     for value in vars(error).values():
         taker.take(value)
-    return {secret for secret, _ in secrets}
+    return secrets
 
 
 class _PartExtractor:
