@@ -119,9 +119,7 @@ class _Recorder:
         """Collect the credentials of an error that is not recorded, but may have been quoted."""
         for one in linked_errors(hidden):
             with suppress(Exception):
-                if http_errors.is_http_error(one):
-                    self.has_http_error = True
-                    self.secrets |= http_errors.secrets_of(one)
+                self.secrets |= http_errors.secrets_of(one)
 
     def _value(self, value: Any) -> Any:
         try:
@@ -172,7 +170,9 @@ def record_of_error(error: BaseException) -> dict[str, Any]:
         record = recorder.record(error)
     finally:
         _RECORDER.reset(token)
-    return without_credentials(record, recorder.secrets) if recorder.has_http_error else record
+    if not (recorder.has_http_error or recorder.secrets):
+        return record
+    return without_credentials(record, recorder.secrets, is_data=not recorder.has_http_error)
 
 
 def _names(kind: type) -> list[str]:

@@ -281,9 +281,8 @@ class _Formatter:
             self.secrets |= secrets_in_frames(filter(_is_of_application, frames))
             self.secrets.update(*map(secrets_in_value, held_by_package(one)))
             try:
-                if http_errors.is_http_error(one):
-                    self._has_http_error = True
-                    self.secrets |= {it for it, _ in http_errors.secrets_of(one)}
+                self._has_http_error |= http_errors.is_http_error(one)
+                self.secrets |= {it for it, _ in http_errors.secrets_of(one)}
             except Exception:
                 self.secrets.add(UNKNOWN)
 

@@ -352,6 +352,45 @@ def test_an_error_that_hides_a_clients_error_does_not_repeat_its_credentials(url
         assert "/a?token=***&page=2" in str(got) and '"code": "gone"' in str(got)
 
 
+class SdkError(Exception):
+    def __init__(self, response: Any) -> None:
+        super().__init__(response.text)
+        self.response = response
+
+
+@pytest.mark.parametrize("is_hidden", [True, False])
+def test_the_credentials_of_any_error_with_a_response_are_masked(url, is_hidden) -> None:
+    import httpx
+
+    def fail() -> None:
+        try:
+            with httpx.Client(trust_env=False, headers=HEADERS) as client:
+                raise SdkError(client.get(url))
+        except SdkError as error:
+            raise PaymentError(str(error)) from (None if is_hidden else error)
+
+    both_ways(fail)
+    report = report_of(raised_by(fail))
+    assert SECRET not in report.message + report.traceback
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["invoice-42.pdf", "https://shop.example/get?object_key=invoice-42", "ssh://git@host/a"],
+)
+def test_an_error_that_hides_a_clients_error_keeps_its_other_values(url, value) -> None:
+    import httpx
+
+    def fail() -> None:
+        with httpx.Client(trust_env=False, headers=HEADERS) as client:
+            try:
+                client.get(url, params={"object_key": value}).raise_for_status()
+            except httpx.HTTPStatusError:
+                raise PaymentError(value) from None
+
+    assert [got.args for got in both_ways(fail)] == [(value,)] * 3
+
+
 def test_a_timeout_of_requests() -> None:
     import requests
 

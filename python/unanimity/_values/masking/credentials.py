@@ -283,9 +283,12 @@ def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: b
     return _without_parameters(masked_in_message(text))
 
 
-def without_credentials(record: Any, secrets: set[tuple[str, bool]]) -> Any:
-    """Mask the known secrets in a record, and the credentials in URLs outside of its responses."""
-    return _masked(record, sorted(secrets, key=lambda it: -len(it[0])), False)
+def without_credentials(record: Any, secrets: set[tuple[str, bool]], is_data: bool = False) -> Any:
+    """Mask the known secrets in a record, and the credentials in URLs outside of its responses.
+
+    With `is_data`, all of the record is treated like a response.
+    """
+    return _masked(record, sorted(secrets, key=lambda it: -len(it[0])), is_data)
 
 
 def _masked(value: Any, secrets: list[tuple[str, bool]], is_data: bool) -> Any:
