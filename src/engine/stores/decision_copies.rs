@@ -7,12 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::consensus::{Consensus, DecisionStatus, Proposal};
+use crate::consensus::{Begin, Consensus, DecisionStatus, Proposal};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
+use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::retry::{Backoff, Delays};
 
@@ -32,6 +34,7 @@ struct DecisionCopy {
     core: Weak<Core>,
     consensus: Arc<dyn Consensus>,
     id: CoordinationId,
+    began_at: Timestamp,
     decision: Decision,
     evidence: Value,
 }
@@ -71,13 +74,29 @@ impl DecisionCopy {
                 break;
             }
             if self.attempt().await {
-                return;
+                return self.forget_if_removed().await;
             }
         }
         tracing::warn!(
             coordination = %self.id,
             "could not copy the decision to the consensus service; the decision is still valid"
         );
+    }
+
+    /// Removes a copy that has arrived after its coordination was removed, as nothing else would.
+    async fn forget_if_removed(&self) {
+        let Some(journal) = Core::running(&self.core).map(|it| Arc::clone(&it.ports.journal))
+        else {
+            return;
+        };
+        let found = answer_of(|reply| journal.find_states(vec![self.id.clone()], reply)).await;
+        if found.is_ok_and(|found| found.iter().all(|it| it.created_at != self.began_at)) {
+            let begins = vec![(self.id.clone(), Begin::new(journal.cluster(), self.began_at))];
+            match answer_of(|reply| self.consensus.forget(begins, reply)).await {
+                Ok(()) => tracing::info!("removed the late copy of a decision"),
+                Err(error) => tracing::warn!(%error, "old decisions stay in the cluster"),
+            }
+        }
     }
 }
 
@@ -100,6 +119,7 @@ impl EngineState {
             core: core.this.clone(),
             consensus,
             id: entry.id().clone(),
+            began_at: entry.begin_time(),
             decision,
             evidence: evidence(core, entry),
         };
@@ -107,10 +127,13 @@ impl EngineState {
         let waiters = std::mem::take(&mut entry.waiters).into_iter();
         entry.waiters = waiters.map(|it| delayed(core, it, attempted.clone())).collect();
         core.ports.runtime.spawn_boxed(async move {
+            let started = Instant::now();
             let is_done = copy.attempt().await;
             drop(attempting);
             if !is_done {
                 copy.retry().await;
+            } else if started.elapsed() >= CALLER_WAIT {
+                copy.forget_if_removed().await;
             }
         });
     }

@@ -221,6 +221,22 @@ async def test_retention_waits_for_a_cluster_that_is_unavailable(config, caplog,
             assert await raft.get_consensus_status(id) is None
 
 
+async def test_a_decision_that_is_copied_after_its_removal_does_not_stay(config, caplog) -> None:
+    caplog.set_level("INFO", "unanimity.engine")
+    stores = {"east": SqliteStore("east.db", last_resource=True), "west": SqliteStore("west.db")}
+    client = CoordinationService.from_config({**config, "cluster_client": True}, stores)
+    async with client:
+        await add_users(client, "ann", "bob")
+        await until(lambda: _is_idle(client))
+        stores = "--store east=sqlite:east.db --store west=sqlite:west.db"
+        await run(f"erase ann east=users.id west=users.id --journal {config['journal']} {stores}")
+        (node,) = config["consensus"]["cluster_nodes"]
+        async with RaftConsensusService(node, [node], data_dir="raft") as raft:
+            await until(lambda: "removed the late copy" in caplog.text)
+            await until(lambda: raft.get_consensus_status("bob"))
+            assert await raft.get_consensus_status("ann") is None
+
+
 async def test_retention_runs_although_no_service_lives_for_an_interval(config) -> None:
     await _replace_services_until_removed(config)
 
