@@ -170,9 +170,9 @@ def record_of_error(error: BaseException) -> dict[str, Any]:
         record = recorder.record(error)
     finally:
         _RECORDER.reset(token)
-    if not (recorder.has_http_error or recorder.secrets):
-        return record
-    return without_credentials(record, recorder.secrets, is_data=not recorder.has_http_error)
+    if recorder.has_http_error or recorder.secrets:
+        record = without_credentials(record, recorder.secrets, is_data=not recorder.has_http_error)
+    return record
 
 
 def _names(kind: type) -> list[str]:
