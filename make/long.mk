@@ -109,8 +109,12 @@ simulate:
 	SEED=$(SEED) SEEDS=$(SEEDS) $(NEXTEST) $(ENGINE) --no-capture \
 		-E 'test(/^simulated_cluster::engines::.*seeds_test::/)'
 
+PGVECTOR := $(CURDIR)/target/pgvector
+$(PGVECTOR):
+	micromamba create --quiet --yes --prefix $@ --override-channels --channel conda-forge postgresql pgvector
+
 # The gate's environment, and the clients that are slow to install.
-$(CLIENTS_VENV)/ready: requirements/clients.txt requirements/example.txt requirements/dev.txt requirements/browsers.txt $(VENV)/ready
+$(CLIENTS_VENV)/ready: requirements/clients.txt requirements/example.txt requirements/dev.txt requirements/browsers.txt $(VENV)/ready | $(PGVECTOR)
 	$(PYTHON) -m venv $(CLIENTS_VENV)
 	$(BIN)/uv pip install --quiet --python $(CLIENTS_VENV)/bin/python -r $< || \
 		$(CLIENTS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<

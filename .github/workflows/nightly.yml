@@ -30,7 +30,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.part }}
-      - if: contains(fromJSON('["servers", "windows", "free-threaded"]'), matrix.part)
+      - if: contains(fromJSON('["clients", "servers", "windows", "free-threaded"]'), matrix.part)
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.part == 'windows'
         run: rustup target add x86_64-pc-windows-gnu
