@@ -1,7 +1,7 @@
 //! Projections: every store that can apply events receives all of the journal's events, in order.
 //!
-//! `run` is the task for one store, and `handle` contains the public methods. This file tracks
-//! which coordination is waiting for which store to reach which position.
+//! `run` is the task for one store, `calls` makes its calls, and `handle` contains the public
+//! methods. This file tracks which coordination is waiting for which store to reach which position.
 //!
 //! Invariants: only one of a journal's processes runs a given store's projection at a time. A store
 //! receives the next event only after acknowledging the previous one. A parked projection does not
@@ -15,6 +15,7 @@
 //! those notifications are sure to arrive, one task also polls on behalf of all others. Invariant:
 //! a task that registers with `Signals` before reading the journal is woken by every later change.
 
+mod calls;
 mod handle;
 mod run;
 

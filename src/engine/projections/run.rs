@@ -6,6 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Instant;
 
 use crate::base::failpoint;
@@ -17,11 +18,12 @@ use crate::journal::{Journal, JournalError};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::step::StepAnswer;
 use crate::model::stream::StreamEvent;
-use crate::participants::{EventCall, Participant};
+use crate::participants::Participant;
 use crate::protocol::event_sourcing::{EventDelivery, NextDelivery};
 use crate::protocol::retry::Backoff;
 
 use super::super::core::Core;
+use super::calls::Callee;
 use super::handle::PREFIX;
 use super::{STOPPED, Signals, applied_through};
 
@@ -44,8 +46,7 @@ pub(super) struct Projector {
     waits: Arc<Waits>,
     journal: Arc<dyn Journal>,
     store: StoreName,
-    participant: Arc<dyn Participant>,
-    timeout: Duration,
+    callee: Arc<Callee>,
     attempts_max: u32,
     backoff: Backoff,
     /// The projection while this process owns it, with the position that the store has
@@ -66,14 +67,14 @@ impl Projector {
         participant: Arc<dyn Participant>,
     ) -> Self {
         let options = &core.ports.options;
+        let timeout = options.commit_timeout;
         Self {
             core: Arc::downgrade(core),
             signals: Arc::clone(&core.signals),
             waits: Arc::clone(&core.waits),
             journal: Arc::clone(&core.ports.journal),
-            store,
-            participant,
-            timeout: options.commit_timeout,
+            store: store.clone(),
+            callee: Arc::new(Callee { core: Arc::downgrade(core), store, participant, timeout }),
             attempts_max: options.projection_attempts_max.max(1),
             backoff: options.backoff(0),
             owned: None,
@@ -214,7 +215,7 @@ impl Projector {
 
     /// Parks a projection that a rebuild has stopped, once its store has forgotten its position.
     async fn confirm_stop(&mut self) -> Result<(), JournalError> {
-        let rewound = answer_of(|reply| self.participant.rewind_projection(reply)).await;
+        let rewound = answer_of(|reply| self.callee.participant.rewind_projection(reply)).await;
         if let Err(error) = rewound {
             lock(&self.signals.errors).insert(self.store.clone(), error.to_string());
             return Ok(());
@@ -241,11 +242,11 @@ impl Projector {
 
     /// Whether a store that reads the earlier events itself has applied a page in one call. If not,
     /// single calls find the event that fails.
-    async fn has_caught_up(&self, events: &[Arc<StreamEvent>]) -> bool {
+    async fn has_caught_up(&mut self, events: &[Arc<StreamEvent>]) -> bool {
         let [_, .., last] = events else { return false };
-        self.participant.catches_up()
+        self.callee.participant.catches_up()
             && !self.is_paused()
-            && matches!(self.call_store(last, 1).await, StepAnswer::Done { .. })
+            && self.call_store(std::slice::from_ref(last), 1).await.0 == 1
     }
 
     fn is_paused(&self) -> bool {
@@ -261,26 +262,19 @@ impl Projector {
     }
 
     async fn apply_all(&mut self, events: Vec<StreamEvent>) -> Result<(), JournalError> {
-        let mut events: Vec<_> = events.into_iter().map(Arc::new).collect();
-        if self.has_caught_up(&events).await
-            && let (Some(projection), Some(last)) = (&mut self.owned, events.pop())
-        {
-            projection.position = last.position;
-            lock(&self.signals.errors).remove(&self.store);
-            self.owned.iter().for_each(|projection| self.report(projection));
-            return self.write().await;
-        }
-        for event in events {
-            let applied = self.apply(&event).await;
-            let Some(projection) = &mut self.owned else { return Ok(()) };
-            let Some(applied) = applied else {
+        let events: Vec<_> = events.into_iter().map(Arc::new).collect();
+        let mut rest = if self.has_caught_up(&events).await { &[] } else { &events[..] };
+        while !rest.is_empty() {
+            let next = self.apply(&mut rest).await;
+            if self.owned.is_none() {
+                return Ok(());
+            }
+            let Some(next) = next else {
                 return self.write().await.and(Err(JournalError::Closed));
             };
-            if let NextDelivery::Park { attempts, message } = applied {
-                return self.park(&event, attempts, message).await;
+            if let NextDelivery::Park { attempts, message } = next {
+                return self.park(&rest[0], attempts, message).await;
             }
-            projection.position = event.position;
-            self.owned.iter().for_each(|projection| self.report(projection));
             if Instant::now() >= self.write_at {
                 self.write().await?;
             }
@@ -351,9 +345,10 @@ impl Projector {
         Ok(())
     }
 
-    /// Calls the store until it has applied the event or the projection must be parked. Returns
-    /// `None` if the engine is closing, or if this task no longer owns the projection.
-    async fn apply(&mut self, event: &Arc<StreamEvent>) -> Option<NextDelivery> {
+    /// Calls the store until it has applied some events, which are taken from the slice, or the
+    /// projection must be parked at the first remaining one. Returns `None` if the engine is
+    /// closing, or if this task no longer owns the projection.
+    async fn apply(&mut self, events: &mut &[Arc<StreamEvent>]) -> Option<NextDelivery> {
         let mut delivery = EventDelivery::new(self.attempts_max, self.backoff);
         let mut attempt = 0;
         let name = self.store.clone();
@@ -374,14 +369,22 @@ impl Projector {
                 continue;
             }
             attempt += 1;
-            let next = delivery.answered(self.call_store(event, attempt).await);
+            let (applied, failure) = self.call_store(events, attempt).await;
+            if applied > 0 {
+                if attempt > 1 {
+                    self.waits.clear(&subject());
+                }
+                *events = &events[applied..];
+                (delivery, attempt) = (EventDelivery::new(self.attempts_max, self.backoff), 1);
+            }
+            let Some(failure) = failure else { return Some(NextDelivery::Applied) };
+            let next = delivery.answered(failure);
             let NextDelivery::Again { pause, message, is_passing } = next else {
                 lock(&self.signals.errors).remove(&self.store);
                 if attempt > 1 {
                     self.waits.clear(&subject());
                 }
-                let is_parked = matches!(next, NextDelivery::Park { .. });
-                return (!is_parked || self.is_running()).then_some(next);
+                return self.is_running().then_some(next);
             };
             self.waits.note(&subject(), &message, RETRIED, UNTIL_RETRY);
             let earlier = lock(&self.signals.errors).insert(self.store.clone(), message.clone());
@@ -396,29 +399,37 @@ impl Projector {
         }
     }
 
-    async fn call_store(&self, event: &Arc<StreamEvent>, attempt: u32) -> StepAnswer {
-        failpoint::hit("before_apply", self.store.as_str());
-        let call = EventCall {
-            event: Arc::clone(event),
-            store: self.store.clone(),
-            attempt,
-            timeout: self.timeout,
-        };
-        let started_at = self.core.upgrade().and_then(|core| core.event_started_at());
-        let applied = answer_of(|reply| self.participant.apply_event(call, reply));
-        tokio::pin!(applied);
-        let answer = if let Ok(answer) = tokio::time::timeout(self.timeout, &mut applied).await {
-            answer
-        } else {
-            // Only the store can end the call, and another must not overlap it.
-            let message = format!("the store did not respond within {:?}", self.timeout);
-            lock(&self.signals.errors).insert(self.store.clone(), message);
-            applied.await
-        };
-        failpoint::hit("after_apply", self.store.as_str());
-        if let (Some(started_at), Some(core)) = (started_at, self.core.upgrade()) {
-            core.observe_event(event, &self.store, attempt, started_at, &answer);
+    /// Calls the store for the first events, until the position is due to be saved. Returns how
+    /// many it has applied, and the failure of the next one.
+    async fn call_store(
+        &mut self,
+        events: &[Arc<StreamEvent>],
+        attempt: u32,
+    ) -> (usize, Option<StepAnswer>) {
+        let mut answers = self.callee.call(events, attempt, self.write_at);
+        let mut applied = 0;
+        while let Some(answer) = self.next_answer(&mut answers).await {
+            if !matches!(answer, StepAnswer::Done { .. }) {
+                return (applied, Some(answer));
+            }
+            lock(&self.signals.errors).remove(&self.store);
+            if let Some(projection) = &mut self.owned {
+                projection.position = events[applied].position;
+            }
+            self.owned.iter().for_each(|projection| self.report(projection));
+            applied += 1;
         }
-        answer
+        (applied, None)
+    }
+
+    async fn next_answer(&self, answers: &mut UnboundedReceiver<StepAnswer>) -> Option<StepAnswer> {
+        let timeout = self.callee.timeout;
+        if let Ok(answer) = tokio::time::timeout(timeout, answers.recv()).await {
+            return answer;
+        }
+        // Only the store can end the call, and another must not overlap it.
+        let message = format!("the store did not respond within {timeout:?}");
+        lock(&self.signals.errors).insert(self.store.clone(), message);
+        answers.recv().await
     }
 }

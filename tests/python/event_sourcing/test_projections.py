@@ -9,6 +9,7 @@ import sys
 import threading
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -346,6 +347,47 @@ async def test_a_result_that_states_a_failure_parks_without_a_retry(result, is_a
             assert await service.mark_event_applied("balances", 1)
         assert (await service.wait_for("c1", timeout=30)).success
         assert service.stores["balances"].calls == 1
+
+
+async def test_a_projection_gets_several_events_in_one_turn_of_the_loop():
+    turns, seen_in = 0, []
+
+    class Recording:
+        async def apply_event(self, event):
+            seen_in.append(turns)
+
+    async with CoordinationService({"balances": Recording()}, journal="memory:") as service:
+        appending = asyncio.create_task(append(service, "c1", *[deposit("ada", 1)] * 500))
+        while len(seen_in) < 500 and not (appending.done() and appending.exception()):
+            turns += 1
+            await asyncio.sleep(0)
+        await appending
+    assert len(set(seen_in)) < 250
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_each_event_of_a_page_has_its_own_attempts_and_none_follows_a_failure(is_async):
+    chance, calls = random.Random(suite.seed()), []
+    # Together, these failures exceed the attempts of one event.
+    failing, rejected = set(chance.sample(range(1, 60), 12)), chance.randrange(60, 100)
+
+    def apply(event):
+        calls.append(at := event.global_position)
+        if at in failing and calls.count(at) == 1:
+            raise ValueError("not yet")
+        return at != rejected
+
+    async def apply_async(event):
+        return apply(event)
+
+    store = SimpleNamespace(apply_event=apply_async if is_async else apply)
+    async with CoordinationService({"balances": store}, journal="memory:") as service:
+        await append(service, "c1", *[deposit("ada", 1)] * 100, consistency_level="eventual")
+        await reaches(service, position=rejected - 1, parked_at_position=rejected)
+        assert calls == sorted([*range(1, rejected + 1), *failing])
+        assert await service.mark_event_applied("balances", rejected)
+        await reaches(service, position=100)
+    assert calls == sorted([*range(1, 101), *failing])
 
 
 async def test_a_stream_is_read_whole():
