@@ -90,6 +90,9 @@ impl DecisionCopy {
             return;
         };
         let found = answer_of(|reply| journal.find_states(vec![self.id.clone()], reply)).await;
+        let found = found.inspect_err(|error| {
+            tracing::warn!(coordination = %self.id, %error, "a late decision may remain");
+        });
         if found.is_ok_and(|found| found.iter().all(|it| it.created_at != self.began_at)) {
             let begins = vec![(self.id.clone(), Begin::new(journal.cluster(), self.began_at))];
             match answer_of(|reply| self.consensus.forget(begins, reply)).await {
