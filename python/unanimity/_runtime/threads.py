@@ -20,7 +20,7 @@ from typing import Any
 
 from .._base.contexts import contextmanager
 from .._base.exit_sequence import Stage, at_exit
-from .native_threads import native, start_thread
+from .native_threads import idle_until, native, start_thread
 
 _Call = tuple["Future[Any]", Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
@@ -108,7 +108,7 @@ class Threads(Executor):
 
     def _run(self) -> None:
         _current.pool = self
-        while (call := self._calls.get()) is not None:
+        while (call := idle_until(self._calls.get)) is not None:
             self._run_call(*call)
             # An idle thread must not keep the last call alive.
             del call

@@ -500,3 +500,45 @@ with InProcessEventBus() as bus, bus.subscribe("seen", lambda event: heard.appen
 def test_under_gevent_other_greenlets_run_while_one_waits(patches: str) -> None:
     pytest.importorskip("gevent")
     run(GEVENT, patches)
+
+
+GEVENT_LOCK = """
+from gevent import monkey
+monkey.patch_all()
+import sys, threading, time
+from unanimity import AbortResult, CommitResult, PrepareResult
+from unanimity.sync import CoordinationService
+
+lock, together = threading.Lock(), []
+
+
+class Store:
+    def prepare_transaction(self, request):
+        together.append(request)
+        time.sleep(0)
+        with lock:
+            # The other store's thread comes to wait for the lock.
+            while len(together) % 2:
+                time.sleep(0.001)
+            time.sleep(0.001)
+        return PrepareResult("store", "COMMIT")
+    def commit_transaction(self, transaction_id):
+        return CommitResult("store", "SUCCESS")
+    def abort_transaction(self, transaction_id):
+        return AbortResult("store", "SUCCESS")
+
+
+# Threads are then often interrupted while they hold the lock of a future.
+sys.setswitchinterval(1e-6)
+for _ in range(3):
+    with CoordinationService({"a": Store(), "b": Store()}, journal="memory:") as service:
+        for _ in range(20):
+            with service.transaction(timeout_seconds=30) as tx:
+                tx.add("a", "x")
+                tx.add("b", "x")
+"""
+
+
+def test_under_gevent_a_thread_wakes_the_next_holder_of_a_lock() -> None:
+    pytest.importorskip("gevent")
+    run(GEVENT_LOCK)
