@@ -259,6 +259,7 @@ impl Coordinator {
     /// Like [`Self::shut_down`], for a caller that shares the stores, and closes them itself.
     pub fn shut_down_without_stores(&self) {
         self.halt();
+        self.core.signals.unsaved.wait();
         if self.core.ports.journal.instance_outlives_close() {
             // Another service may keep the instance alive, so nobody would adopt its work.
             let (sender, handed_over) = mpsc::channel::<()>();

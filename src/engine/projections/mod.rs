@@ -18,6 +18,7 @@
 mod calls;
 mod handle;
 mod run;
+mod unsaved;
 
 pub(crate) use handle::{is_projection, list_parked};
 
@@ -72,6 +73,7 @@ pub(crate) struct Signals {
     parked: Mutex<HashSet<StoreName>>,
     /// The last error of each store whose current event is being retried.
     errors: Mutex<HashMap<StoreName, String>>,
+    pub(crate) unsaved: Arc<unsaved::UnsavedPositions>,
 }
 
 impl Signals {

@@ -25,6 +25,7 @@ use crate::protocol::retry::Backoff;
 use super::super::core::Core;
 use super::calls::Callee;
 use super::handle::PREFIX;
+use super::unsaved::Unsaved;
 use super::{STOPPED, Signals, applied_through};
 
 /// The number of events read per query.
@@ -56,6 +57,8 @@ pub(super) struct Projector {
     is_elsewhere: bool,
     /// The most recently saved position.
     written: u64,
+    /// Set from a call of the store until the position is saved.
+    unsaved: Option<Unsaved>,
     write_at: Instant,
     claim_at: Instant,
 }
@@ -80,6 +83,7 @@ impl Projector {
             owned: None,
             is_elsewhere: false,
             written: 0,
+            unsaved: None,
             write_at: Instant::now(),
             claim_at: Instant::now(),
         }
@@ -255,7 +259,8 @@ impl Projector {
 
     /// Whether the projection was restarted or taken over since this task last read its row.
     async fn is_superseded(&self) -> bool {
-        let (Ok(streams), Some(owned)) = (self.streams(), &self.owned) else { return false };
+        let Some(owned) = &self.owned else { return true };
+        let Ok(streams) = self.streams() else { return false };
         let rows = answer_of(|reply| streams.projections(reply)).await.unwrap_or_default();
         let row = rows.iter().find(|row| row.store == self.store);
         row.is_some_and(|row| row.generation != owned.generation || row.owner != owned.owner)
@@ -265,7 +270,7 @@ impl Projector {
         let events: Vec<_> = events.into_iter().map(Arc::new).collect();
         let mut rest = if self.has_caught_up(&events).await { &[] } else { &events[..] };
         while !rest.is_empty() {
-            let next = self.apply(&mut rest).await;
+            let next = self.apply(&mut rest).await?;
             if self.owned.is_none() {
                 return Ok(());
             }
@@ -288,6 +293,7 @@ impl Projector {
     /// Saves the position. If the projection has been restarted or taken over in the meantime, it
     /// is reloaded.
     async fn write(&mut self) -> Result<(), JournalError> {
+        let _unsaved = self.unsaved.take();
         let Some(projection) = self.owned.clone() else { return Ok(()) };
         if projection.position == self.written && projection.parked.is_none() {
             return Ok(());
@@ -348,43 +354,44 @@ impl Projector {
     /// Calls the store until it has applied some events, which are taken from the slice, or the
     /// projection must be parked at the first remaining one. Returns `None` if the engine is
     /// closing, or if this task no longer owns the projection.
-    async fn apply(&mut self, events: &mut &[Arc<StreamEvent>]) -> Option<NextDelivery> {
+    async fn apply(
+        &mut self,
+        events: &mut &[Arc<StreamEvent>],
+    ) -> Result<Option<NextDelivery>, JournalError> {
         let mut delivery = EventDelivery::new(self.attempts_max, self.backoff);
         let mut attempt = 0;
         let name = self.store.clone();
         let subject = || format!("the projection of store '{name}'");
         loop {
             if !self.is_running() {
-                return None;
+                return Ok(None);
             }
             // A rebuild must not wait for the end of an outage or a pause.
-            if (attempt > 0 || self.is_paused()) && self.is_superseded().await {
+            let may_be_stale = attempt > 0 || self.is_paused() || self.owned.is_none();
+            if may_be_stale && self.is_superseded().await {
                 lock(&self.signals.errors).remove(&self.store);
                 self.waits.clear(&subject());
                 self.owned = None;
-                return None;
+                return Ok(None);
             }
             if self.is_paused() {
+                self.write().await?;
                 tokio::time::sleep(PAUSE_INTERVAL).await;
                 continue;
             }
             attempt += 1;
             let (applied, failure) = self.call_store(events, attempt).await;
             if applied > 0 {
-                if attempt > 1 {
-                    self.waits.clear(&subject());
-                }
+                self.waits.clear(&subject());
                 *events = &events[applied..];
                 (delivery, attempt) = (EventDelivery::new(self.attempts_max, self.backoff), 1);
             }
-            let Some(failure) = failure else { return Some(NextDelivery::Applied) };
+            let Some(failure) = failure else { return Ok(Some(NextDelivery::Applied)) };
             let next = delivery.answered(failure);
             let NextDelivery::Again { pause, message, is_passing } = next else {
                 lock(&self.signals.errors).remove(&self.store);
-                if attempt > 1 {
-                    self.waits.clear(&subject());
-                }
-                return self.is_running().then_some(next);
+                self.waits.clear(&subject());
+                return Ok(self.is_running().then_some(next));
             };
             self.waits.note(&subject(), &message, RETRIED, UNTIL_RETRY);
             let earlier = lock(&self.signals.errors).insert(self.store.clone(), message.clone());
@@ -395,6 +402,7 @@ impl Projector {
                     "the store's projection is stalled; retrying"
                 );
             }
+            self.write().await?;
             tokio::time::sleep(pause).await;
         }
     }
@@ -406,6 +414,7 @@ impl Projector {
         events: &[Arc<StreamEvent>],
         attempt: u32,
     ) -> (usize, Option<StepAnswer>) {
+        self.unsaved.get_or_insert_with(|| self.signals.unsaved.add());
         let mut answers = self.callee.call(events, attempt, self.write_at);
         let mut applied = 0;
         while let Some(answer) = self.next_answer(&mut answers).await {

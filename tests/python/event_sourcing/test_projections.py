@@ -390,6 +390,30 @@ async def test_each_event_of_a_page_has_its_own_attempts_and_none_follows_a_fail
     assert calls == sorted([*range(1, 101), *failing])
 
 
+@pytest.mark.parametrize("is_failing", [False, True])
+async def test_a_closing_service_saves_the_position_of_its_projection(tmp_path, is_failing):
+    seen, reached = [], asyncio.Event()
+
+    class Interrupted:
+        last = 0
+
+        async def apply_event(self, event):
+            if event.global_position > self.last:
+                reached.set()
+                if is_failing:
+                    raise ConnectionRefusedError
+                await asyncio.Event().wait()
+            seen.append(event.global_position)
+
+    store = Interrupted()
+    for store.last in range(20, 101, 20):
+        reached.clear()
+        async with CoordinationService({"balances": store}, journal=tmp_path / "j.db") as service:
+            await append(service, "c1", *[deposit("ada", 1)] * 101, consistency_level="eventual")
+            await reached.wait()
+    assert seen == list(range(1, 101))
+
+
 async def test_a_stream_is_read_whole():
     async with CoordinationService({"balances": Balances()}, journal="memory:") as service:
         for number in range(4):
