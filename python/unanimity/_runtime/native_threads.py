@@ -2,9 +2,10 @@
 
 gevent turns threads into greenlets, which are scheduled cooperatively, so one that blocks stalls
 all the others. Invariants: the threads and locks here are the interpreter's originals; while a
-greenlet waits on a `Mailbox`, the other greenlets in its thread keep running; a thread that is
-started here runs its hub while it is idle, because a patched lock, such as that of a `Future`,
-needs the hub of its last holder to wake the next one.
+greenlet waits on a `Mailbox`, the other greenlets in its thread keep running.
+
+A patched lock, such as that of a `Future`, needs the hub of its last holder to wake the next one.
+A thread that takes such locks must therefore wait on a `Mailbox` while it is idle.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol
 
-_Item = TypeVar("_Item")
+_JOIN_SECONDS = 0.1
 
 
 def _gevent() -> Any:
@@ -47,28 +48,17 @@ def start_thread(run: Callable[[], None], name: str) -> None:
     if monkey is None:
         threading.Thread(target=run, name=name, daemon=True).start()
     else:
-        monkey.get_original("_thread", "start_new_thread")(_run_with_hub, (run,))
+        monkey.get_original("_thread", "start_new_thread")(run, ())
 
 
-def _run_with_hub(run: Callable[[], None]) -> None:
-    from gevent import get_hub
+def end_hub() -> None:
+    """Release gevent's hub for this thread, which is about to exit."""
+    if _gevent() is not None:
+        from gevent import get_hub
 
-    hub = get_hub()
-    try:
-        run()
-    finally:
-        # The hub may still have to wake a waiter in another thread.
-        hub.join()
-        hub.destroy(destroy_loop=True)
-
-
-def idle_until(wait: Callable[[], _Item]) -> _Item:
-    """Call a function that blocks its thread, and keep this thread's hub running meanwhile."""
-    if _gevent() is None:
-        return wait()
-    from gevent import get_hub
-
-    return cast("_Item", get_hub().threadpool.apply(wait))
+        # The hub may have a waiter to wake. A client's background greenlet may never end.
+        get_hub().join(_JOIN_SECONDS)
+        get_hub().destroy(destroy_loop=True)
 
 
 class Mailbox(Protocol):

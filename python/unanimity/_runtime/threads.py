@@ -11,16 +11,16 @@ Saga steps and event handlers have a separate pool.
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
 from typing import Any
 
 from .._base.contexts import contextmanager
 from .._base.exit_sequence import Stage, at_exit
-from .native_threads import idle_until, native, start_thread
+from .native_threads import Mailbox, end_hub, is_replaced, mailbox, native, start_thread
 
 _Call = tuple["Future[Any]", Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
@@ -55,8 +55,12 @@ class Threads(Executor):
         self._limit, self._name = limit, name
         self._lock = native("threading", "Lock")()
         self._idle = threading.Condition(self._lock)
-        self._calls: queue.SimpleQueue[_Call | None] = native("queue", "SimpleQueue")()
+        # None makes a thread exit.
+        self._calls: deque[_Call | None] = deque()
+        self._sleepers: list[Mailbox] = []
         self._started = 0
+        # Unlike `_started`, this includes the threads that are exiting.
+        self._alive = 0
         # The number of threads that are waiting for a service.
         self._blocked = 0
         # The number of queued and running calls. A thread is idle if this is below `_started`.
@@ -73,8 +77,21 @@ class Threads(Executor):
             if self._in_flight >= self._started and self._has_room():
                 self._start_one()
             self._in_flight += 1
-            self._calls.put((future, fn, args, kwargs))
+            self._put((future, fn, args, kwargs))
         return future
+
+    def _put(self, call: _Call | None) -> None:
+        self._calls.append(call)
+        if self._sleepers:
+            self._sleepers.pop().put(None)
+
+    def _take(self, wakeup: Mailbox) -> _Call | None:
+        while True:
+            with self._lock:
+                if self._calls:
+                    return self._calls.popleft()
+                self._sleepers.append(wakeup)
+            wakeup.get()
 
     def _has_room(self) -> bool:
         return self._started - self._blocked < self._limit
@@ -105,15 +122,21 @@ class Threads(Executor):
                 raise NoThread(*error.args) from error
         else:
             self._started += 1
+            self._alive += 1
 
     def _run(self) -> None:
-        _current.pool = self
-        while (call := idle_until(self._calls.get)) is not None:
+        _current.pool, wakeup = self, mailbox()
+        while (call := self._take(wakeup)) is not None:
             self._run_call(*call)
             # An idle thread must not keep the last call alive.
             del call
             if self._is_surplus():
-                return
+                break
+        wakeup.close()
+        end_hub()
+        with self._idle:
+            self._alive -= 1
+            self._idle.notify_all()
 
     def _run_call(
         self,
@@ -145,9 +168,13 @@ class Threads(Executor):
     def end_idle(self) -> None:
         """Let the idle threads exit. Later calls start new ones, which is impossible at exit."""
         with self._lock:
-            while self._started > self._in_flight and threading.main_thread().is_alive():
-                self._started -= 1
-                self._calls.put(None)
+            if threading.main_thread().is_alive():
+                self._dismiss_idle()
+
+    def _dismiss_idle(self) -> None:
+        while self._started > self._in_flight:
+            self._started -= 1
+            self._put(None)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls and shut down the threads. `wait` is ignored."""
@@ -156,19 +183,21 @@ class Threads(Executor):
             if cancel_futures:
                 self._cancel_waiting()
             for _ in range(self._started):
-                self._calls.put(None)
+                self._put(None)
 
     def _cancel_waiting(self) -> None:
-        while True:
-            try:
-                call = self._calls.get_nowait()
-            except queue.Empty:
-                return
-            if call is not None:
-                call[0].cancel()
-                self._in_flight -= 1
+        for call in [it for it in self._calls if it is not None]:
+            call[0].cancel()
+            self._in_flight -= 1
+        self._calls = deque(it for it in self._calls if it is None)
 
     def wait_until_idle(self, until: float) -> None:
         """Wait for running calls until the deadline `until`, a `time.monotonic()` value."""
         with self._idle:
             self._idle.wait_for(lambda: not self._in_flight, until - time.monotonic())
+            if is_replaced():
+                # A hub that wakes up while the interpreter is finalizing aborts the process.
+                self._dismiss_idle()
+                self._idle.wait_for(
+                    lambda: self._alive <= self._in_flight, until - time.monotonic()
+                )
