@@ -437,6 +437,7 @@ if patches_first:
     from gevent import monkey
     monkey.patch_all()
 import time
+from unanimity import durable
 from unanimity.sync import CoordinationService, InProcessEventBus, LocalLockManager, MemoryStore
 
 
@@ -453,8 +454,19 @@ class Slow:
         return AbortResult("slow", "SUCCESS")
 
 
+@durable.step
+def double(number):
+    return 2 * number
+
+
+@durable.workflow
+def quadruple(number):
+    return double(double(number))
+
+
 manager = LocalLockManager()
-service = CoordinationService({"slow": Slow(), "cache": MemoryStore()}, journal="memory:")
+stores = {"slow": Slow(), "cache": MemoryStore()}
+service = CoordinationService(stores, journal="memory:", workflows=[quadruple])
 
 
 # As gunicorn's workers do, when the application was loaded before them.
@@ -472,6 +484,7 @@ def request(number):
 
 
 assert request(0) == 0
+assert service.start_workflow(quadruple, 3).result() == 12
 greenlets = [gevent.spawn(request, number) for number in range(20)]
 gevent.joinall(greenlets, timeout=60, raise_error=True)
 assert [one.value for one in greenlets] == list(range(20))
@@ -542,3 +555,40 @@ for _ in range(3):
 def test_under_gevent_a_thread_wakes_the_next_holder_of_a_lock() -> None:
     pytest.importorskip("gevent")
     run(GEVENT_LOCK)
+
+
+GEVENT_EXIT = """
+from gevent import monkey
+monkey.patch_all()
+import atexit, sys, threading, time
+# This runs after the package's handler.
+atexit.register(lambda: [print(it, "is running") for it in hubs if not it.dead])
+import gevent
+from unanimity import OperationResult
+from unanimity.sync import CoordinationService
+
+hubs = []
+
+
+class Store:
+    def execute_operation(self, request):
+        hubs.append(gevent.get_hub())
+        threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+        return OperationResult("a", "SUCCESS")
+    def compensate_operation(self, request):
+        return OperationResult("a", "SUCCESS")
+
+
+service = CoordinationService({"a": Store()}, journal="memory:")
+with service.transaction(coordination_type="saga_orchestration") as tx:
+    tx.add("a", "x", compensation=True)
+assert hubs
+if sys.argv[1] == "closed":
+    service.close()
+"""
+
+
+@pytest.mark.parametrize("service", ["closed", "open"])
+def test_under_gevent_idle_threads_end_before_the_interpreter(service: str) -> None:
+    pytest.importorskip("gevent")
+    run(GEVENT_EXIT, service)

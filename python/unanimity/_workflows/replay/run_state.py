@@ -9,6 +9,7 @@ is idle.
 from __future__ import annotations
 
 import asyncio
+import queue
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
@@ -18,7 +19,6 @@ from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from itertools import filterfalse, islice
 from math import inf
-from queue import SimpleQueue
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from zlib import crc32
@@ -290,9 +290,9 @@ class Run:
         return {}
 
     @cached_property
-    def handed(self) -> SimpleQueue[Callable[[], object]]:
+    def handed(self) -> queue.SimpleQueue[Callable[[], object]]:
         """The callbacks that resume the function when one of its threads yields."""
-        return SimpleQueue()
+        return queue.SimpleQueue()
 
     @property
     def timers(self) -> Timers:

@@ -12,14 +12,15 @@ functions.
 from __future__ import annotations
 
 import asyncio
+import queue
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from inspect import iscoroutine
-from queue import SimpleQueue
-from threading import Event, Lock, Thread
+from threading import Event, Thread
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any
 
@@ -69,10 +70,11 @@ class _Turns:
         self._run = run
         # Create the lazy attribute now, before the thread and the loop can race for it.
         self._handed = run.handed
-        self._answers: SimpleQueue[_Over] = SimpleQueue()
+        # Looked up now, because gevent may have replaced these classes since the import.
+        self._answers: queue.SimpleQueue[_Over] = queue.SimpleQueue()
         self._interruptions = 0
         # A thread with a copy of the context can take the function's turn, but only one at a time.
-        self._waiting = Lock()
+        self._waiting = threading.Lock()
 
     def work(self, function: Callable[[], Any]) -> None:
         """Call the function. This runs in the thread."""
