@@ -128,7 +128,7 @@ def pgvector_cluster() -> Iterator[PostgresCluster]:
     """A server with the extension, installed by `make` unless the environment names another."""
     installed = Path(__file__).parents[4] / "target" / "pgvector" / "bin"
     programs = os.environ.get("UNANIMITY_TEST_PGVECTOR", str(installed))
-    if not Path(programs).is_dir():
+    if programs == str(installed) and not installed.is_dir():
         pytest.skip("pgvector is missing; run `make test-long PARTS=clients`")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("UNANIMITY_TEST_POSTGRES", programs)
