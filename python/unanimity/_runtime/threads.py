@@ -198,6 +198,7 @@ class Threads(Executor):
             if is_replaced():
                 # A hub that wakes up while the interpreter is finalizing aborts the process.
                 self._dismiss_idle()
+                # A hung call may have used up the deadline.
                 self._idle.wait_for(
-                    lambda: self._alive <= self._in_flight, until - time.monotonic()
+                    lambda: self._alive <= self._in_flight, Stage.JOIN_THREADS.value
                 )

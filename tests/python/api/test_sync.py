@@ -585,10 +585,14 @@ with service.transaction(coordination_type="saga_orchestration") as tx:
 assert hubs
 if sys.argv[1] == "closed":
     service.close()
+if sys.argv[1] == "hung":
+    # This pool is the first that the exit waits for.
+    from unanimity._runtime.threads import Threads
+    Threads(1, "hung").submit(monkey.get_original("time", "sleep"), 1000)
 """
 
 
-@pytest.mark.parametrize("service", ["closed", "open"])
+@pytest.mark.parametrize("service", ["closed", "open", "hung"])
 def test_under_gevent_idle_threads_end_before_the_interpreter(service: str) -> None:
     pytest.importorskip("gevent")
     run(GEVENT_EXIT, service)
