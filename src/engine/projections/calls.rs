@@ -1,7 +1,7 @@
 //! Calls a store for consecutive events.
 //!
 //! Each call is made by the reply to the previous one, in the thread that has responded. A store
-//! on a busy event loop would otherwise get only one event in each turn of that loop.
+//! on a busy event loop would otherwise often wait a whole turn of that loop for each event.
 //!
 //! Invariant: calls never overlap, and none follows a failure.
 

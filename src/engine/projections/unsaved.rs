@@ -27,7 +27,13 @@ impl UnsavedPositions {
 
     /// Blocks until none is left, or for [`WAIT_MAX`].
     pub(crate) fn wait(&self) {
-        drop(self.saved.wait_timeout_while(lock(&self.count), WAIT_MAX, |count| *count > 0));
+        let waited = self.saved.wait_timeout_while(lock(&self.count), WAIT_MAX, |count| *count > 0);
+        if waited.is_ok_and(|(_, waited)| waited.timed_out()) {
+            tracing::warn!(
+                "a projection has not saved its position in time; the next service may deliver its \
+                 last events again"
+            );
+        }
     }
 }
 
