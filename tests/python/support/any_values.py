@@ -24,6 +24,7 @@ from psycopg.types.range import DateRange
 from sqlalchemy.dialects import postgresql
 
 from suite import sized
+from unanimity._engine import values_to_json
 
 
 class Colour(enum.Enum):
@@ -193,3 +194,9 @@ def draw_values() -> list[Any]:
     # Pickle itself changes the type of an empty array.
     values: list[Any] = pickle.loads(pickle.dumps([*EXAMPLES, *drawn]))
     return values
+
+
+def draw_operation_values() -> list[Any]:
+    """Like `draw_values`, without references to results, which only the steps of a saga have."""
+    # A dict with this key is a reference, but a string that contains it is not.
+    return [one for one in draw_values() if '"$result":' not in values_to_json(one, "it")]

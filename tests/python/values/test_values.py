@@ -25,7 +25,7 @@ import pytest
 from hypothesis import given, settings
 
 import forked
-from any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_values, is_same
+from any_values import BERLIN, EXAMPLES, VALUES, Colour, draw_operation_values, draw_values, is_same
 from ledger import Ledger, request
 from servers.event_bus_backends import KINDS, Inbox, bus_source, make_bus
 from servers.postgres_cluster import PostgresCluster
@@ -125,7 +125,7 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def test_values_are_the_same_after_a_crash(
     journal: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    values = draw_values()
+    values = draw_operation_values()
     (tmp_path / "given").write_bytes(pickle.dumps(values))
     child = [sys.executable, SUPPORT / "programs/values_child.py"]
     kind = request.node.callspec.params["journal"]
@@ -378,7 +378,7 @@ class Shown(IStorageStore):
 def test_streams_and_snapshots_have_every_type_in_the_next_process_too(
     make_service: Make, tmp_path: Path
 ) -> None:
-    values, shown = draw_values(), Shown()
+    values, shown = draw_operation_values(), Shown()
     operation = {"store": "shown", "type": "priced", "stream": "s", "data": {"values": values}}
     appended = [{**operation, "metadata": {"values": values}}]
     asked = CoordinationRequest("t1", CoordinationType.EVENT_SOURCING, ["shown"], appended, 30)

@@ -19,7 +19,7 @@ import pytest
 import uvicorn
 from psycopg.types.range import Range
 
-from any_values import BERLIN, EXAMPLES, Colour, draw_values, is_same
+from any_values import BERLIN, EXAMPLES, Colour, draw_operation_values, is_same
 from ledger import Ledger
 from servers.mariadb_server import MariaDbServer
 from servers.postgres_cluster import PostgresCluster
@@ -34,7 +34,6 @@ from unanimity import (
     Outcome,
     StoreError,
 )
-from unanimity._engine import values_to_json
 from unanimity.http_store import HttpStore, store_app
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, RedisStore
@@ -392,9 +391,7 @@ def test_staged_values_keep_their_types_in_another_process(
     if kind == "postgres":
         cluster: PostgresCluster = request.getfixturevalue("postgres")
         staging = cluster.dsn(cluster.create_database())
-    # A dict with this key is a reference, but a string that contains it is not.
-    given = [one for one in draw_values() if '"$result":' not in values_to_json(one, "it")]
-    values = [*given, "<?php $result = 1;"]
+    values = [*draw_operation_values(), "<?php $result = 1;"]
     operation = {"store": "rows", "type": "put", "key": "k", "value": values}
     heir = Shelf(staging)
 
