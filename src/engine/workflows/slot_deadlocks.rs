@@ -8,12 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::base::reply::answer_of;
 use crate::journal::StoredCoordination;
 use crate::journal::runs::RunQuery;
+use crate::locks::pace::Pace;
 use crate::model::ids::CoordinationId;
 use crate::model::value::Text;
 use crate::model::workflow::dispatcher::queue_id;
@@ -26,8 +28,9 @@ use crate::engine::error::EngineError;
 
 /// The shortest and the longest time between two passes without a finding, in recovery intervals.
 const INTERVALS: (u32, u32) = (2, 16);
-/// A pass is followed by a pause of at least this many times its duration.
+/// Costly passes are followed by a pause of this many times their duration, up to a limit.
 const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_mins(1);
 /// The number of runs in one query, and the number of runs that a warning names.
 const BATCH_SIZE: usize = 500;
 const RUNS_NAMED: usize = 10;
@@ -37,6 +40,7 @@ const STALLS_MAX: usize = 1_000;
 pub(crate) async fn run(this: Weak<Core>) {
     let (mut suspected, mut intervals) = (Vec::new(), INTERVALS.0);
     let mut sightings = BTreeMap::<Stall, u64>::new();
+    let mut pace = Pace::up_to(PAUSE_FACTOR, PAUSE_MAX);
     while let Some(core) = Core::running(&this) {
         let (began, interval) = (Instant::now(), core.ports.options.recovery_interval);
         let is_active = core.are_runs_enabled() && !core.is_closing.load(Ordering::SeqCst);
@@ -50,10 +54,11 @@ pub(crate) async fn run(this: Weak<Core>) {
             Some(found) if found.deadlocks.is_empty() => (2 * intervals).min(INTERVALS.1),
             Some(_) => 1,
         };
+        // A pass that has failed, or has read no history, was slow only because of the journal.
+        let rest = pace.pause_after(found.as_ref().map_or(Duration::ZERO, |_| began.elapsed()));
         // A suspected deadlock is confirmed soon, even on a busy machine.
         let is_urgent = found.as_ref().is_some_and(|it| !it.deadlocks.is_empty());
-        let factor = if is_urgent { 1 } else { PAUSE_FACTOR };
-        let pause = (interval * intervals).max(began.elapsed().min(interval * 30) * factor);
+        let pause = (interval * intervals).max(if is_urgent { rest / PAUSE_FACTOR } else { rest });
         if found.is_none() || sightings.len() > STALLS_MAX {
             sightings.clear();
         }

@@ -84,6 +84,13 @@ fn a_message_that_is_too_late_for_the_run_that_it_joins_is_listed() {
     }
 }
 
+#[test]
+fn an_outage_does_not_postpone_the_search_for_deadlocks() {
+    let report = run(640_403_379, None, false);
+    assert_eq!(report.failure, None);
+    assert!(report.counts.contains_key("deadlocks"), "choose another seed");
+}
+
 mod long {
     use super::super::super::seeds_test::check_flaws;
     use super::*;
