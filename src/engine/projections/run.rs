@@ -414,7 +414,7 @@ impl Projector {
         events: &[Arc<StreamEvent>],
         attempt: u32,
     ) -> (usize, Option<StepAnswer>) {
-        self.unsaved.get_or_insert_with(|| self.signals.unsaved.add());
+        self.unsaved.get_or_insert_with(|| self.signals.unsaved.add(&self.store));
         let mut answers = self.callee.call(events, attempt, self.write_at);
         let mut applied = 0;
         while let Some(answer) = self.next_answer(&mut answers).await {

@@ -11,11 +11,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 
 import forked
 import suite
 from operating.console_client import Outline, console
+from servers.journal_databases import journal_dsn
 from servers.postgres_cluster import PostgresCluster
 from suite import python_path
 from test_event_sourcing import Balances, append, deposit
@@ -412,6 +414,19 @@ async def test_a_closing_service_saves_the_position_of_its_projection(tmp_path, 
             await append(service, "c1", *[deposit("ada", 1)] * 101, consistency_level="eventual")
             await reached.wait()
     assert seen == list(range(1, 101))
+
+
+async def test_a_close_names_the_store_whose_position_it_cannot_save(postgres, caplog):
+    service = CoordinationService({"balances": Balances()}, journal=(dsn := journal_dsn(postgres)))
+    await append(service, "c1", deposit("ada", 1))
+    with psycopg.connect(dsn) as blocker:
+        blocker.execute("SELECT FROM coordination_projections FOR UPDATE")
+        await append(service, "c2", deposit("ada", 1), consistency_level="eventual")
+        waiting = "SELECT FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        await until(lambda: blocker.execute(waiting).rowcount)
+        closing = asyncio.create_task(service.close())
+        await until(lambda: "the store 'balances' has not saved its position" in caplog.text)
+    await closing
 
 
 async def test_a_stream_is_read_whole():
