@@ -10,13 +10,15 @@ system.
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
+import multiprocessing
 import re
 import sqlite3
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -63,6 +65,26 @@ class Footprint:
         self.bytes = int(resident) * 1_024
 
 
+def in_own_process(test):
+    """A footprint would otherwise include the threads and fixtures of other tests."""
+
+    @functools.wraps(test)
+    def run(**arguments):
+        if multiprocessing.parent_process():
+            return test(**arguments)
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            return process.submit(run, **arguments).result()
+
+    return run
+
+
+STORES = {
+    "native": lambda: {"left": MemoryStore("left"), "right": MemoryStore("right")},
+    "Python": lambda: {"left": Forgetful(), "right": Forgetful()},
+    "both": lambda: {"left": Forgetful(), "right": MemoryStore("right")},
+}
+
+
 async def _call(service: CoordinationService, names: list[str], first: int, count: int) -> None:
     for start in range(first, first + count, AT_ONCE):
         requests = [request(f"t{start + n}", *names) for n in range(AT_ONCE)]
@@ -78,19 +100,15 @@ async def _call(service: CoordinationService, names: list[str], first: int, coun
 @pytest.mark.parametrize(
     ("stores", "journal", "calls", "bytes_each"),
     [
-        (
-            lambda: {"left": MemoryStore("left"), "right": MemoryStore("right")},
-            "memory:",
-            8_000,
-            4_096,
-        ),
-        (lambda: {"left": Forgetful(), "right": Forgetful()}, "memory:", 4_000, 6_144),
-        (lambda: {"left": Forgetful(), "right": MemoryStore("right")}, "file", 4_000, 3_072),
+        ("native", "memory:", 8_000, 4_096),
+        ("Python", "memory:", 4_000, 6_144),
+        ("both", "file", 4_000, 3_072),
     ],
     ids=["native stores", "Python stores", "a journal on disk"],
 )
+@in_own_process
 def test_calls_leave_nothing_behind(
-    stores: Callable[[], dict[str, Any]],
+    stores: str,
     journal: str,
     calls: int,
     bytes_each: int,
@@ -99,7 +117,7 @@ def test_calls_leave_nothing_behind(
     place = str(tmp_path / "journal.db") if journal == "file" else journal
 
     async def scenario() -> None:
-        async with CoordinationService(stores(), journal=place) as service:
+        async with CoordinationService(STORES[stores](), journal=place) as service:
             # The first quarter fills caches and pools.
             await _call(service, ["left", "right"], 0, calls // 4)
             tasks, before = len(asyncio.all_tasks()), Footprint()
@@ -123,6 +141,7 @@ def test_calls_leave_nothing_behind(
     asyncio.run(scenario())
 
 
+@in_own_process
 def test_services_leave_nothing_behind(tmp_path: Path) -> None:
     async def scenario() -> None:
         async def one(number: int) -> None:
@@ -145,6 +164,7 @@ def test_services_leave_nothing_behind(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@in_own_process
 def test_enlisted_connections_leave_nothing_behind(tmp_path: Path) -> None:
     calls = 60
 
