@@ -116,6 +116,8 @@ async def test_every_step_and_compensation_gets_the_result(
                 [put(ID), FIRST],
                 [put(ID, operation_id="first")],
                 [FIRST, put({"$result": "frist"})],
+                [FIRST, put({"$result": 0})],
+                [FIRST, put({"$result": "won", "prize": {"$result": "frist"}})],
                 [FIRST, put({"$result": "first", "pth": ["ids"]})],
                 [put(1, compensation={"type": "put", "key": "k", "value": ID})],
             )
@@ -131,12 +133,35 @@ async def test_a_reference_to_a_result_that_cannot_exist_is_rejected(
     assert "$result" in result.error_message
 
 
-async def test_other_data_with_that_key_and_annotations_are_no_references(make_service):
-    value = {"$result": "won", "score": 3}
+async def test_an_annotation_is_no_reference(make_service):
     async with make_service({"to": (store := MemoryStore())}) as service:
-        request = request_of(TWO_PHASE, put(value, metadata=ID))
-        assert await service.coordinate_transaction(request)
+        assert await service.coordinate_transaction(request_of(TWO_PHASE, put(1, metadata=ID)))
+        assert await store.get("k") == 1
+
+
+@pytest.mark.parametrize("kind", CoordinationType)
+@pytest.mark.parametrize("name", ["memory", "subclass", "staged"])
+async def test_other_data_with_that_key_is_stored_as_it_is(make_service, tmp_path, name, kind):
+    value = [{"$result": "won", "score": 3}]
+    if kind not in (SAGA, CHOREOGRAPHY):
+        value += [{"$result": it} for it in ([], None, 7, {"path": "a"})]
+    store, operation = STORES[name](tmp_path), put(value)
+    if kind is EVENTS:
+        store = Own()
+        store.apply_event = lambda event: store.values.update(event.data)
+        operation = {"store": "to", "type": "made", "stream": "s", "data": {"k": value}}
+    async with make_service({"to": store}) as service:
+        (await service.coordinate_transaction(request_of(kind, operation))).raise_for_state()
         assert await store.get("k") == value
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("name", ["memory", "subclass", "staged", "own"])
+async def test_a_reference_inside_such_data_is_resolved(make_service, tmp_path, source, name, kind):
+    store, step = STORES[name](tmp_path), put({"$result": "won", "id": ID})
+    async with make_service({"source": source, "to": store}) as service:
+        (await service.coordinate_transaction(request_of(kind, FIRST, step))).raise_for_state()
+        assert await store.get("k") == {"$result": "won", "id": 7}
 
 
 @pytest.mark.parametrize("is_old", [False, True])

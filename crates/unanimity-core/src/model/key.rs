@@ -12,6 +12,18 @@ use super::value::Value;
 /// The field of a map that stands for the result of an earlier step.
 pub const RESULT_REFERENCE: &str = "$result";
 
+/// The id of the step whose result a value stands for. A map with other keys than `$result` and
+/// `path`, or with an id that is not a string, is the user's data.
+pub fn referred_step(value: &Value) -> Option<&str> {
+    value.get(RESULT_REFERENCE)?.as_text().filter(|_| has_only_reference_keys(value))
+}
+
+/// Whether a value is a map without other keys than those of a reference.
+pub(crate) fn has_only_reference_keys(value: &Value) -> bool {
+    let Value::Map(entries) = value else { return false };
+    entries.iter().all(|(name, _)| name == RESULT_REFERENCE || name == "path")
+}
+
 /// The `resource` and the `key` of an operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keys<'a> {
@@ -48,7 +60,7 @@ pub fn key_text(value: &Value) -> Option<Cow<'_, str>> {
     match value.plain() {
         Value::Text(text) if !value.has_packed() => Some(Cow::Borrowed(text)),
         Value::Null => None,
-        map @ Value::Map(_) if map.entry(RESULT_REFERENCE).is_some() => None,
+        map if referred_step(map).is_some() => None,
         _ => {
             let mut text = String::new();
             write_key(&value.unpacked(), false, &mut text);

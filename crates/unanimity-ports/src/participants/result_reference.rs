@@ -7,12 +7,12 @@
 //!
 //! Invariant: a reference that cannot be resolved is an error, which lists the available names.
 
-use crate::model::key::RESULT_REFERENCE as REFERENCE;
+use crate::model::key::referred_step;
 use crate::model::notes::REFERENCES_KEY;
 use crate::model::operation::Operation;
 use crate::model::step::Work;
 use crate::model::value::{Entry, Typed, Value};
-use crate::protocol::fields::references::{is_reference, is_resolved};
+use crate::protocol::fields::references::is_resolved;
 
 use super::ExecuteCall;
 use super::barrier::describe_work;
@@ -24,11 +24,11 @@ const ENTRIES: [&str; 7] =
 /// The maximum number of names that an error lists.
 const LISTED_MAX: usize = 10;
 
-/// Whether a value may contain references. If not, there is no need to look up results.
+/// Whether a value contains references. If not, there is no need to look up results.
 pub(super) fn has_any(value: &Value) -> bool {
     match value {
         Value::Map(entries) => {
-            entries.iter().any(|(name, value)| name == REFERENCE || has_any(value))
+            referred_step(value).is_some() || entries.iter().any(|(_, value)| has_any(value))
         }
         Value::List(values) => values.iter().any(has_any),
         Value::Typed(typed) => has_any(&typed.value),
@@ -38,9 +38,7 @@ pub(super) fn has_any(value: &Value) -> bool {
 
 /// Returns the body of an operation with its references resolved.
 pub(super) fn resolve_operation(body: &Value, results: &[(&str, &Value)]) -> Result<Value, String> {
-    let replace = |map: &Value, entries: &[Entry]| {
-        map.get(REFERENCE).map(|operation| follow(entries, operation, results).cloned())
-    };
+    let replace = |reference: &Value, step: &str| follow(reference, step, results).cloned();
     resolve_entries(body, |name| ENTRIES.contains(&name), &replace)
 }
 
@@ -53,14 +51,9 @@ pub fn resolve_call(call: &ExecuteCall, is_built_in: bool) -> Result<Option<Valu
     }
     let results: Vec<(&str, &Value)> = call.results().collect();
     let lacks_own = results.iter().all(|(known, _)| known != id);
-    let replace = |map: &Value, entries: &[Entry]| {
-        let operation = map.get(REFERENCE).filter(|_| is_reference(map))?;
-        let is_unknown = lacks_own && operation.as_text() == Some(id);
-        Some(if is_unknown {
-            Ok(Value::Null)
-        } else {
-            follow(entries, operation, &results).cloned()
-        })
+    let replace = |reference: &Value, step: &str| {
+        let is_unknown = lacks_own && step == id;
+        if is_unknown { Ok(Value::Null) } else { follow(reference, step, &results).cloned() }
     };
     let resolve = |body: &Value| {
         resolve_entries(body, |name| is_resolved(name, is_built_in), &replace)
@@ -75,8 +68,8 @@ pub fn resolve_call(call: &ExecuteCall, is_built_in: bool) -> Result<Option<Valu
     Ok(Some(resolved))
 }
 
-/// Returns what a map stands for, if it is a reference.
-type Replace<'a> = dyn Fn(&Value, &[Entry]) -> Option<Result<Value, String>> + 'a;
+/// Returns what a reference to a step stands for.
+type Replace<'a> = dyn Fn(&Value, &str) -> Result<Value, String> + 'a;
 
 fn resolve_entries(
     body: &Value,
@@ -98,11 +91,12 @@ fn resolve_entries(
 
 fn resolve(value: &Value, replace: &Replace<'_>) -> Result<Value, String> {
     match value {
-        Value::Map(entries) => replace(value, entries).unwrap_or_else(|| {
+        Value::Map(_) if let Some(step) = referred_step(value) => replace(value, step),
+        Value::Map(entries) => {
             let resolve_entry =
                 |(name, value): &Entry| Ok((name.clone(), resolve(value, replace)?));
             Ok(Value::Map(entries.iter().map(resolve_entry).collect::<Result<_, String>>()?))
-        }),
+        }
         Value::List(values) => {
             let resolved: Result<_, String> =
                 values.iter().map(|value| resolve(value, replace)).collect();
@@ -118,23 +112,11 @@ fn resolve(value: &Value, replace: &Replace<'_>) -> Result<Value, String> {
 
 /// Returns the value that a reference points to.
 fn follow<'a>(
-    reference: &[Entry],
-    operation: &Value,
+    reference: &Value,
+    operation: &str,
     results: &'a [(&str, &Value)],
 ) -> Result<&'a Value, String> {
-    if let Some((name, _)) = reference.iter().find(|(name, _)| name != REFERENCE && name != PATH) {
-        return Err(format!(
-            "has '{name}' next to '{REFERENCE}'; a reference may only contain '{REFERENCE}' \
-             and '{PATH}'"
-        ));
-    }
-    let Value::Text(operation) = operation else {
-        let kind = operation.kind();
-        return Err(format!(
-            "has a '{REFERENCE}' of type {kind}; expected an operation id as a str"
-        ));
-    };
-    let known = results.iter().find(|(id, _)| id == operation);
+    let known = results.iter().find(|(id, _)| *id == operation);
     let Some(&(_, mut found)) = known else {
         let ids: Vec<&str> = results.iter().map(|(id, _)| *id).collect();
         return Err(format!(
@@ -142,10 +124,10 @@ fn follow<'a>(
             describe_available("results", &ids)
         ));
     };
-    let path = match reference.iter().find(|(name, _)| name == PATH) {
+    let path = match reference.entry(PATH) {
         None => &[][..],
-        Some((_, Value::List(path))) => path,
-        Some((_, other)) => {
+        Some(Value::List(path)) => path,
+        Some(other) => {
             return Err(format!("has a '{PATH}' of type {}; expected a list", other.kind()));
         }
     };
@@ -250,9 +232,7 @@ mod tests {
             (reference("first", vec![0.into()]), "is a dict"),
             (reference("first", vec!["rows".into(), "id".into()]), "is a list"),
             (reference("second", vec![0.into()]), "is of type int"),
-            (map(&[("$result", 1.into())]), "expected an operation id"),
             (map(&[("$result", "first".into()), ("path", 1.into())]), "expected a list"),
-            (map(&[("$result", "first".into()), ("else", 1.into())]), "'else' next to"),
         ];
         for (value, part) in cases {
             let body = map(&[("value", Value::List(vec![value]))]);

@@ -245,7 +245,8 @@ def _bound(value: Any, convert: _Convert | None, dialect: Any) -> Any:
 
 def _has_reference(value: object) -> bool:
     if isinstance(value, dict):
-        return "$result" in value or any(map(_has_reference, value.values()))
+        is_reference = isinstance(value.get("$result"), str) and value.keys() <= {"$result", "path"}
+        return is_reference or any(map(_has_reference, value.values()))
     return isinstance(value, (list, tuple)) and any(map(_has_reference, value))
 
 

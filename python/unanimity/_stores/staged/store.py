@@ -328,15 +328,9 @@ def _checked_value(operation: dict[str, Any]) -> Any:
             f"the put operation for {operation['key']} has no value; to remove a key, use delete"
         )
     try:
-        text = values_to_json(value, f"the value of {operation['key']}")
+        values_to_json(value, f"the value of {operation['key']}")
     except ValueError as error:
         raise Refused(str(error)) from None
-    # This can match only a key, because quotation marks inside strings are escaped.
-    if '"$result":' in text:
-        raise Refused(
-            f"the value of {operation['key']} has the key '$result', which is reserved for "
-            "references to the results of a saga's steps; rename it"
-        )
     return value
 
 

@@ -4,7 +4,7 @@
 
 use std::cell::LazyCell;
 
-use crate::model::key::RESULT_REFERENCE;
+use crate::model::key::{RESULT_REFERENCE, has_only_reference_keys, referred_step};
 use crate::model::notes::WORKFLOWS_STORE;
 use crate::model::operation::{Invalid, Operation};
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -14,12 +14,6 @@ use crate::protocol::saga;
 
 use super::stores::FieldsByStore;
 use super::{entries_of, rejection};
-
-/// Whether a value has the form of a reference. A map with other keys is the user's data.
-pub fn is_reference(value: &Value) -> bool {
-    value.entry(RESULT_REFERENCE).is_some()
-        && entries_of(value).all(|(name, _)| name == RESULT_REFERENCE || name == "path")
-}
 
 /// Whether references in this field of a step are resolved. A result never becomes code, and a
 /// built-in store does not read annotations.
@@ -31,14 +25,19 @@ pub fn is_resolved(field: &str, is_built_in: bool) -> bool {
     }
 }
 
-/// Calls `visit` with each map that has the key `$result`.
+/// Calls `visit` with each map that has the key `$result`, except inside a reference.
 fn for_each(
     value: &Value,
     visit: &mut impl FnMut(&Value) -> Result<(), Invalid>,
 ) -> Result<(), Invalid> {
     match value {
-        Value::Map(_) if value.entry(RESULT_REFERENCE).is_some() => visit(value),
-        Value::Map(entries) => entries.iter().try_for_each(|(_, it)| for_each(it, visit)),
+        Value::Map(_) if referred_step(value).is_some() => visit(value),
+        Value::Map(entries) => {
+            if value.entry(RESULT_REFERENCE).is_some() {
+                visit(value)?;
+            }
+            entries.iter().try_for_each(|(_, it)| for_each(it, visit))
+        }
         Value::List(values) => values.iter().try_for_each(|it| for_each(it, visit)),
         Value::Typed(typed) => for_each(&typed.value, visit),
         _ => Ok(()),
@@ -67,8 +66,11 @@ pub(super) fn check(
             for_each(value, &mut |map| {
                 let id = map.get(RESULT_REFERENCE).unwrap_or(&Value::Null);
                 let target = operations.iter().position(|it| id.as_text() == Some(&it.id));
+                let is_reference = referred_step(map).is_some();
+                // In a saga, a step's position or None in place of its id is a mistake.
+                let is_meant = is_reference || (is_saga && has_only_reference_keys(map));
                 // The arguments of a workflow and the values of messages are arbitrary data.
-                let is_data = !is_reference(map) || operation.store.as_str() == WORKFLOWS_STORE;
+                let is_data = !is_meant || operation.store.as_str() == WORKFLOWS_STORE;
                 let problem = match target {
                     None if is_data => return Ok(()),
                     _ if !is_saga => {
@@ -76,7 +78,7 @@ pub(super) fn check(
                          or use CoordinationType.SAGA_ORCHESTRATION"
                     }
                     None => "but the saga has no step with that operation_id",
-                    _ if !is_reference(map) => "but a reference has only '$result' and 'path'",
+                    _ if !is_reference => "but a reference has only '$result' and 'path'",
                     _ if !is_resolved(field, is_built_in) => "but a result cannot be used there",
                     Some(target)
                         if follows(&predecessors, target, index)
