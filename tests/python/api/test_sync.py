@@ -562,7 +562,7 @@ from gevent import monkey
 monkey.patch_all()
 import atexit, sys, threading, time
 # This runs after the package's handler.
-atexit.register(lambda: [print(it, "is running") for it in hubs if not it.dead])
+atexit.register(lambda: [print(it, "is running") for it in hubs if it.loop is not None])
 import gevent
 from unanimity import OperationResult
 from unanimity.sync import CoordinationService
