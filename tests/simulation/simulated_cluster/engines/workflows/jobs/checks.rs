@@ -98,7 +98,11 @@ pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
                 &format!("{id} has a slot in use"),
             )?;
         } else if bodies(row).any(|it| matches!(it, MessageBody::Cancel { .. })) {
-            ensure(!history(row).calls.is_empty(), &format!("{id} is not cancelled"))?;
+            let history = history(row);
+            // Only a replay repeats the outcome that a function has chosen before a crash.
+            let is_sealed = row.records.iter().any(|it| matches!(it.1, Record::Sealed { .. }));
+            let has_finished = is_sealed && history.abort_reason.is_none();
+            ensure(has_finished || !history.calls.is_empty(), &format!("{id} is not cancelled"))?;
         } else if deadline_of(row)
             .is_some_and(|at| at + UNSERVED_DELAY < EPOCH + workflows.network.now())
         {
