@@ -55,7 +55,7 @@ pub(crate) async fn run(this: Weak<Core>) {
             Some(_) => 1,
         };
         // A pass that has failed, or has read no history, was slow only because of the journal.
-        let rest = pace.pause_after(found.as_ref().map_or(Duration::ZERO, |_| began.elapsed()));
+        let rest = found.as_ref().map_or(Duration::ZERO, |_| pace.pause_after(began.elapsed()));
         // A suspected deadlock is confirmed soon, even on a busy machine.
         let is_urgent = found.as_ref().is_some_and(|it| !it.deadlocks.is_empty());
         let pause = (interval * intervals).max(if is_urgent { rest / PAUSE_FACTOR } else { rest });
