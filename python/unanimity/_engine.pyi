@@ -310,7 +310,7 @@ class NativeStore:
         future: Future[tuple[str, Any, str | None, bool, object]],
         transaction_id: str,
         operation: Mapping[str, Any],
-        results: Mapping[str, Any],
+        results: Mapping[str, Any] | None,
         timeout: float,
         undo: bool,
     ) -> None: ...

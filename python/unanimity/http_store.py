@@ -149,14 +149,14 @@ class HttpStore(IStorageStore):
 
         Raises `StoreError` if the remote store does not respond.
         """
-        return await self._call("execute", step_body(request), request.timeout_seconds)
+        return await self._call("execute", step_body(request, undo=False), request.timeout_seconds)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
         """Ask the remote store to undo a saga step, because the saga is being rolled back.
 
         Raises `StoreError` if the remote store does not respond.
         """
-        body = {**step_body(request), "operation": request._operation_to_undo()}
+        body = step_body(request, undo=True)
         return await self._call("compensate", body, request.timeout_seconds)
 
     async def _clear_native(self, transactions: list[tuple[str, list[str]]]) -> None:

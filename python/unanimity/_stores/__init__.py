@@ -214,6 +214,8 @@ class OperationRequest:
 
     # The engine clears this for a compensation or an eventual operation, whose result nobody reads.
     _needs_result = True
+    # The engine sets this if `operation` has results in place of references.
+    _is_resolved = False
 
     def __post_init__(self) -> None:
         given: object = self.context
@@ -231,10 +233,13 @@ class OperationRequest:
             self.context = self.__dict__.pop("_earlier").as_dict()
             return self.context
 
-    def _operation_to_undo(self) -> dict[str, Any]:
-        """The operation, for a store that knows the step's result even if its response was lost."""
+    def _for_built_in(self, *, undo: bool) -> tuple[dict[str, Any], bool]:
+        """The operation for a store that resolves references, and whether that is already done."""
         given: dict[str, Any] | None = vars(self).get("_with_references")
-        return self.operation if given is None or self.operation_id in self.context else given
+        # Such a store knows the step's result even if its response was lost.
+        if undo and given is not None and self.operation_id not in self.context:
+            return given, False
+        return self.operation, self._is_resolved
 
     def __getstate__(self) -> dict[str, Any]:
         context = self.context

@@ -27,6 +27,7 @@ from . import (
     PrepareResult,
 )
 from .answers import is_plain_success, states_failure, with_results
+from .references import has_reference
 
 BODY_BYTES_MAX = 16 << 20
 KEY_HEADER = "idempotency-key"
@@ -72,9 +73,14 @@ def prepare_body(request: PrepareRequest) -> dict[str, Any]:
     return {**vars(request), "fencing_tokens": tokens}
 
 
-def step_body(request: OperationRequest) -> dict[str, Any]:
+def step_body(request: OperationRequest, *, undo: bool) -> dict[str, Any]:
     """Encode a step request."""
-    return {field.name: getattr(request, field.name) for field in fields(request)}
+    body = {field.name: getattr(request, field.name) for field in fields(request)}
+    body["operation"], is_resolved = request._for_built_in(undo=undo)
+    # The remote store would mistake a part of a result for a reference.
+    if is_resolved and has_reference([*request.context.values()]):
+        body["is_resolved"] = True
+    return body
 
 
 def prepare_request(body: dict[str, Any]) -> PrepareRequest:
@@ -102,7 +108,9 @@ def argument_of(method: str, body: dict[str, Any]) -> tuple[Any, ...]:
         return ()
     if method == "forget":
         return ([(str(it["transaction_id"]), it["operation_ids"]) for it in body["transactions"]],)
-    return (OperationRequest(**body),)
+    request = OperationRequest(**{name: it for name, it in body.items() if name != "is_resolved"})
+    request._is_resolved = body.get("is_resolved") is True
+    return (request,)
 
 
 def answer_body(method: str, answer: Any) -> dict[str, Any]:

@@ -1,10 +1,14 @@
 """A reference to a result is resolved for every kind of step, or its request is rejected."""
 
+import asyncio
 import itertools
+import socket
 import sqlite3
-from contextlib import closing
+from contextlib import asynccontextmanager, closing, nullcontext
+from decimal import Decimal
 
 import pytest
+import uvicorn
 
 from unanimity import (
     CoordinationRequest,
@@ -12,7 +16,9 @@ from unanimity import (
     OperationResult,
     Participant,
     Permanent,
+    durable,
 )
+from unanimity.http_store import HttpStore, store_app
 from unanimity.stores import MemoryStore, SqliteStore
 from user_code.dict_store import DictStore
 
@@ -144,7 +150,7 @@ async def test_an_annotation_is_no_reference(make_service):
 async def test_other_data_with_that_key_is_stored_as_it_is(make_service, tmp_path, name, kind):
     value = [{"$result": "won", "score": 3}]
     if kind not in (SAGA, CHOREOGRAPHY):
-        value += [{"$result": it} for it in ([], None, 7, {"path": "a"})]
+        value += [{"$result": it} for it in ([], None, 7, 2**70, Decimal(1), {"path": "a"})]
     store, operation = STORES[name](tmp_path), put(value)
     if kind is EVENTS:
         store = Own()
@@ -162,6 +168,51 @@ async def test_a_reference_inside_such_data_is_resolved(make_service, tmp_path, 
     async with make_service({"source": source, "to": store}) as service:
         (await service.coordinate_transaction(request_of(kind, FIRST, step))).raise_for_state()
         assert await store.get("k") == {"$result": "won", "id": 7}
+
+
+class Forwarding(Subclass):
+    async def execute_operation(self, request):
+        return await super().execute_operation(request)
+
+
+@asynccontextmanager
+async def over_http(store):
+    server = uvicorn.Server(uvicorn.Config(store_app(store, insecure=True), log_config=None))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        serving = asyncio.create_task(server.serve([listener]))
+        try:
+            yield HttpStore(f"http://127.0.0.1:{listener.getsockname()[1]}")
+        finally:
+            server.should_exit = True
+            await serving
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("route", ["direct", "subclass", "http"])
+async def test_a_result_that_resembles_a_reference_is_data(make_service, source, route, kind):
+    source.operation("quote")(lambda _: {"ids": [7], "quoted": ID})
+    quoted = {"$result": "first", "path": ["quoted"]}
+    step = put(quoted, compensation={"type": "put", "key": "undone", "value": quoted})
+    store = Forwarding() if route == "subclass" else MemoryStore()
+    reached = over_http(store) if route == "http" else nullcontext(store)
+    async with reached as to, make_service({"source": source, "to": to}) as service:
+        request = request_of(kind, {**FIRST, "type": "quote"}, step, FAIL)
+        assert "sold out" in (await service.coordinate_transaction(request)).error_message
+        assert [await store.get(it) for it in ("k", "undone")] == [ID, ID]
+
+
+@durable.workflow
+async def echo(value):
+    return value
+
+
+async def test_the_argument_of_a_workflow_is_data_unless_it_names_a_step(make_service, source):
+    async with make_service({"source": source, "to": MemoryStore()}, workflows=[echo]) as service:
+        async with service.transaction(coordination_type=SAGA) as tx:
+            tx.add("source", "make", operation_id="first", pivot=True)
+            tx.add("to", "put", key="k", value=ID)
+            tx.start_workflow(echo, {"$result": "won"}, id="echo")
+        assert await service.get_workflow("echo").result() == {"$result": "won"}
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -314,6 +314,7 @@ def test_checks_and_bad_operations_are_refused_with_their_reason(tmp_path: Path)
             ({"type": "jump", "key": "k"}, "this store supports put, delete and check"),
             ({"type": "put", "key": ""}, "must be a non-empty str"),
             ({"type": "put", "key": "k"}, "use delete"),
+            (put("k", {"$result": "other"}), "has the key '$result'"),
             (put("k", object()), "the value of k has unsupported type object"),
         ]
         for number, (operation, words) in enumerate(bad):

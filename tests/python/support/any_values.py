@@ -24,6 +24,7 @@ from psycopg.types.range import DateRange
 from sqlalchemy.dialects import postgresql
 
 from suite import sized
+from unanimity._stores.references import has_reference
 
 
 class Colour(enum.Enum):
@@ -197,11 +198,4 @@ def draw_values() -> list[Any]:
 
 def draw_operation_values() -> list[Any]:
     """Like `draw_values`, without references to results, which only the steps of a saga have."""
-    return [one for one in draw_values() if not _has_reference(one)]
-
-
-def _has_reference(value: Any) -> bool:
-    if isinstance(value, dict):
-        is_reference = isinstance(value.get("$result"), str) and value.keys() <= {"$result", "path"}
-        return is_reference or any(map(_has_reference, value.values()))
-    return isinstance(value, list | tuple) and any(map(_has_reference, value))
+    return [one for one in draw_values() if not has_reference(one)]

@@ -13,9 +13,14 @@ use super::value::Value;
 pub const RESULT_REFERENCE: &str = "$result";
 
 /// The id of the step whose result a value stands for. A map with other keys than `$result` and
-/// `path`, or with an id that is not a string, is the user's data.
+/// `path`, or with an id that is neither a string nor an enum's, is the user's data.
 pub fn referred_step(value: &Value) -> Option<&str> {
-    value.get(RESULT_REFERENCE)?.as_text().filter(|_| has_only_reference_keys(value))
+    let id = value.entry(RESULT_REFERENCE).filter(|_| has_only_reference_keys(value))?;
+    match id {
+        // The plain form of a date or a decimal is text too.
+        Value::Typed(typed) if typed.name() != "enum" => None,
+        _ => id.plain().as_text(),
+    }
 }
 
 /// Whether a value is a map without other keys than those of a reference.

@@ -174,8 +174,15 @@ impl BarrierState {
         } else {
             Vec::new()
         };
+        let resolve = |body: &Value, results: &[(&str, &Value)]| {
+            if call.is_resolved() {
+                Ok(body.clone())
+            } else {
+                result_reference::resolve_operation(body, results)
+            }
+        };
         if call.work == Work::Execute {
-            let body = result_reference::resolve_operation(&operation.body, &results);
+            let body = resolve(&operation.body, &results);
             return Ok(Some(Operation { body: body?, ..operation.clone() }));
         }
         let body = match operation.body.get("compensation") {
@@ -195,7 +202,7 @@ impl BarrierState {
         }
         let kind = body.get("type").and_then(Value::as_text);
         let kind = kind.ok_or("must have a 'type' that is a str")?.to_owned();
-        let body = result_reference::resolve_operation(body, &results)?;
+        let body = resolve(body, &results)?;
         let (id, store) = (operation.id.clone(), operation.store.clone());
         Ok(Some(Operation { id, store, kind, body }))
     }

@@ -241,6 +241,12 @@ impl ExecuteCall {
         &self.request.operations[self.step]
     }
 
+    /// Whether the caller has resolved the references, so that whatever resembles one is data. It
+    /// passes null for the results then.
+    fn is_resolved(&self) -> bool {
+        self.request.metadata.get(HOP_KEY).and_then(|hop| hop.get("results")) == Some(&Value::Null)
+    }
+
     /// The results of earlier operations, by id.
     pub fn results(&self) -> impl Iterator<Item = (&str, &Value)> {
         let own = self

@@ -8,7 +8,7 @@
 //! Invariant: a reference that cannot be resolved is an error, which lists the available names.
 
 use crate::model::key::referred_step;
-use crate::model::notes::REFERENCES_KEY;
+use crate::model::notes::{REFERENCES_KEY, WORKFLOWS_STORE};
 use crate::model::operation::Operation;
 use crate::model::step::Work;
 use crate::model::value::{Entry, Typed, Value};
@@ -45,15 +45,18 @@ pub(super) fn resolve_operation(body: &Value, results: &[(&str, &Value)]) -> Res
 /// The operation of a call for a store that does not resolve references itself, or `None` if it has
 /// none. If the step's own result is unknown, its compensation gets null for it.
 pub fn resolve_call(call: &ExecuteCall, is_built_in: bool) -> Result<Option<Value>, String> {
-    let Operation { id, body, .. } = call.operation();
+    let Operation { id, store, body, .. } = call.operation();
     if call.request.metadata.get(REFERENCES_KEY).is_none() || !has_any(body) {
         return Ok(None);
     }
     let results: Vec<(&str, &Value)> = call.results().collect();
-    let lacks_own = results.iter().all(|(known, _)| known != id);
     let replace = |reference: &Value, step: &str| {
-        let is_unknown = lacks_own && step == id;
-        if is_unknown { Ok(Value::Null) } else { follow(reference, step, &results).cloned() }
+        match results.iter().any(|(known, _)| *known == step) {
+            false if step == id => Ok(Value::Null),
+            // The arguments of a workflow and the values of messages are arbitrary data.
+            false if store.as_str() == WORKFLOWS_STORE => Ok(reference.clone()),
+            _ => follow(reference, step, &results).cloned(),
+        }
     };
     let resolve = |body: &Value| {
         resolve_entries(body, |name| is_resolved(name, is_built_in), &replace)

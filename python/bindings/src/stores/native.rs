@@ -148,8 +148,8 @@ impl NativeStore {
     }
 
     /// Executes or compensates one operation. `results` maps the ids of earlier operations to their
-    /// results. Completes the future with the status, result, message, and whether a retry may
-    /// help.
+    /// results, or is None if the references are resolved. Completes the future with the status,
+    /// result, message, and whether a retry may help.
     #[expect(clippy::too_many_arguments, reason = "the Python method's parameters")]
     fn execute(
         &self,

@@ -21,6 +21,7 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from ..._engine import values_to_json
 from ..._exceptions import InvalidRequest
 from ..._values.compiled_sql import CompiledSql
+from ..references import has_reference
 from .values import typed_value
 
 _Row = dict[str, Any]
@@ -231,7 +232,7 @@ def _add_defaults(compiled: Any, values: list[_Row]) -> set[str]:
 
 def _bound(value: Any, convert: _Convert | None, dialect: Any) -> Any:
     if convert is not None:
-        if _has_reference(value):
+        if has_reference(value):
             _reject(
                 'passes {"$result": ...} to a type that converts its values before the result '
                 "exists; wrap the reference in type_coerce(..., NullType())"
@@ -241,13 +242,6 @@ def _bound(value: Any, convert: _Convert | None, dialect: Any) -> Any:
         # SQLAlchemy's drivers ignore the time zone, whereas the store would convert to UTC.
         return value.replace(tzinfo=None)
     return value
-
-
-def _has_reference(value: object) -> bool:
-    if isinstance(value, dict):
-        is_reference = isinstance(value.get("$result"), str) and value.keys() <= {"$result", "path"}
-        return is_reference or any(map(_has_reference, value.values()))
-    return isinstance(value, (list, tuple)) and any(map(_has_reference, value))
 
 
 def _returned_columns(compiled: Any) -> dict[str, Any]:

@@ -12,13 +12,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..._engine import check_request, values_to_json
+from ..._engine import check_request
 from ..._exceptions import InvalidRequest
 from ..._types import CoordinationRequest, CoordinationType
 from .. import needs_type
 from ..fields import fields_by_store
 from ..leases import live_services
 from ..operations import types_of
+from ..references import has_reference
 from ..step_functions import mistake_in_arguments
 
 
@@ -42,7 +43,7 @@ def check_for_outbox(request: CoordinationRequest, known: Mapping[str, Any] | No
     is_event = CoordinationType(request.coordination_type) is CoordinationType.EVENT_SOURCING
     for index, operation in enumerate(() if is_event else operations):
         store = here.get(operation["store"]) if isinstance(operation, dict) else None
-        if store is None or (has_references and '"$result":' in values_to_json(operation, "it")):
+        if store is None or (has_references and has_reference(operation)):
             continue
         id = operation.get("operation_id") or f"{request.coordination_id}:{index}"
         if (mistake := _mistake_in(store, {**operation, "operation_id": id})) is not None:

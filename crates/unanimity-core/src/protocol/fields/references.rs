@@ -78,7 +78,7 @@ pub(super) fn check(
                          or use CoordinationType.SAGA_ORCHESTRATION"
                     }
                     None => "but the saga has no step with that operation_id",
-                    _ if !is_reference => "but a reference has only '$result' and 'path'",
+                    _ if !is_reference => "but a reference has only '$result', a str, and 'path'",
                     _ if !is_resolved(field, is_built_in) => "but a result cannot be used there",
                     Some(target)
                         if follows(&predecessors, target, index)
