@@ -144,8 +144,10 @@ impl CachedCoordination {
 pub(crate) struct UnprojectedRecord {
     pub(crate) position: i64,
     pub(crate) id: CoordinationId,
-    /// The length of its payload in the log.
+    /// The length of its payload in the log. An in-memory journal has no log.
     pub(crate) bytes: usize,
+    /// The number of operations in the request that it begins.
+    pub(crate) operations: usize,
 }
 
 /// A message that was added to a run's inbox.
@@ -439,7 +441,13 @@ impl View {
         self.tail = position;
         self.has_tombstones |= id.is_tombstone();
         if position > self.watermark {
-            self.unprojected.push_back(UnprojectedRecord { position, id: id.clone(), bytes });
+            let operations = if let Record::Begin { request, .. } = record {
+                request.operations.len()
+            } else {
+                0
+            };
+            let id = id.clone();
+            self.unprojected.push_back(UnprojectedRecord { position, id, bytes, operations });
             self.unprojected_bytes += bytes;
         }
         // A begin after the end means that another process has removed the id, and reused it.
@@ -497,7 +505,8 @@ impl View {
         self.events.remove_projected(watermark);
         while let Some(first) = self.unprojected.front()
             && first.position <= watermark
-            && let Some(UnprojectedRecord { position, id, bytes }) = self.unprojected.pop_front()
+            && let Some(UnprojectedRecord { position, id, bytes, .. }) =
+                self.unprojected.pop_front()
         {
             self.unprojected_bytes -= bytes;
             let is_projected = self.coordinations.get_mut(&id).is_some_and(|cached| {

@@ -36,12 +36,10 @@ use crate::protocol::retry::{Backoff, Delays};
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
 /// For this long after a write, the journal is assumed to be writable without a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The size from which a record is worth keeping out of the tables until its transaction finishes.
-const LARGE_BYTES: usize = 1 << 20;
-/// How many times longer the writer must be idle before it applies such a record.
-const LARGE_IDLE_FACTOR: u32 = 50;
-/// How many records of the backlog are searched for one.
-const SEARCHED_MAX: usize = 32;
+/// The writer must be idle for one interval per this much of a record before it applies it.
+const BYTES_PER_INTERVAL: usize = 20 << 10;
+const OPERATIONS_PER_INTERVAL: usize = 200;
+const IDLE_INTERVALS_MAX: u32 = 50;
 
 /// Responses, each with the token of its record.
 type Answers = Vec<(u64, Answer)>;
@@ -167,14 +165,22 @@ impl Writer {
     }
 
     /// How long the writer must be idle before it updates the tables. They would get two copies of
-    /// a large open request, and SQLite would rewrite one of them for each change of its state.
+    /// a large open request, and SQLite would rewrite one of them for each change of its state. In
+    /// memory, even a finished one delays other callers, because this thread writes the tables.
     pub(crate) fn idle_wait(&self) -> Duration {
-        let has_large = self.view.backlog_bytes() >= LARGE_BYTES
-            && self.view.unprojected().take(SEARCHED_MAX).any(|record| {
-                record.bytes >= LARGE_BYTES
-                    && self.view.get(&record.id).is_some_and(|it| !it.is_finished_or_asleep())
-            });
-        self.options.projection_idle * if has_large { LARGE_IDLE_FACTOR } else { 1 }
+        let interval = self.options.projection_idle;
+        // A busy writer does not search its backlog.
+        if self.worked_at.elapsed() < interval {
+            return interval;
+        }
+        let is_open = |id| self.view.get(id).is_some_and(|it| !it.is_finished_or_asleep());
+        let batch = self.view.unprojected().take(self.options.projection_chunk);
+        let waits = batch.filter_map(|it| {
+            let size = (it.bytes / BYTES_PER_INTERVAL).max(it.operations / OPERATIONS_PER_INTERVAL);
+            (size > 1 && (self.log.is_none() || is_open(&it.id))).then_some(size)
+        });
+        let intervals = u32::try_from(waits.max().unwrap_or(1)).unwrap_or(u32::MAX);
+        interval * intervals.min(IDLE_INTERVALS_MAX)
     }
 
     pub(crate) fn is_overdue(&self) -> bool {

@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use super::*;
 use crate::journal::{HistoryFilter, Removable};
+use crate::model::operation::Operation;
+use crate::model::request::CoordinationRequest;
 
 /// Options for a journal that is never idle and has no other reason to write its tables.
 fn busy() -> JournalOptions {
@@ -47,6 +49,27 @@ fn the_records_that_the_tables_lack_have_a_limit_in_bytes() {
     }
     // Each record is larger than 100 bytes.
     wait_for_backlog(&client, 40);
+}
+
+#[test]
+fn a_short_pause_does_not_write_a_request_with_many_operations_to_the_tables() {
+    let (_folder, path) = folder();
+    for location in [path.as_str(), "memory:"] {
+        let projection_idle = Duration::from_millis(20);
+        let client = Client::with(location, JournalOptions { projection_idle, ..busy() });
+        let mut record = begin(&*client.journal, "many");
+        let Record::Begin { request, .. } = &mut record else { panic!("a begin is a begin") };
+        let first = &request.operations[0];
+        let copy = |index| Operation { id: format!("o{index}").as_str().into(), ..first.clone() };
+        let operations = (0..4_000).map(copy).collect();
+        *request = Arc::new(CoordinationRequest { operations, ..(**request).clone() });
+        let began = Instant::now();
+        client.put(forced("many", 1, record));
+        // The writer updates its meter after it has responded, and before it takes the next record.
+        client.put(forced("next", 2, begin(&*client.journal, "next")));
+        wait_for_backlog(&client, 0);
+        assert!(began.elapsed() >= 20 * projection_idle, "{location}: {:?}", began.elapsed());
+    }
 }
 
 /// Runs the operator queries: lists and counts.
