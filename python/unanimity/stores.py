@@ -289,13 +289,13 @@ class NativeStore(IStorageStore):
         await call_engine(self._native.lower_tokens, resource, token, keys)
 
     async def _step(self, request: OperationRequest, *, undo: bool) -> OperationResult:
-        given, is_resolved = request._for_built_in(undo=undo)
+        given, results = request._for_built_in(undo=undo)
         operation = {**given, "operation_id": request.operation_id}
         answer: tuple[str, Any, str | None, bool, object] = await call_engine(
             self._native.execute,
             request.transaction_id,
             operation,
-            None if is_resolved else request.context,
+            results,
             request.timeout_seconds,
             undo,
         )

@@ -11,7 +11,7 @@ import inspect
 from abc import ABC
 from collections.abc import Callable, Collection
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
 from .answers import is_failure, is_plain_success
+from .references import with_references_to
 
 if TYPE_CHECKING:
     from .._runtime.attempt import AttemptGroup
@@ -211,13 +212,16 @@ class OperationRequest:
     context: dict[str, Any]
     timeout_seconds: float
     metadata: dict[str, str] = field(default_factory=dict)
+    # The operation as it was written, if `operation` has results in place of its references. As an
+    # InitVar, it is no field, but `dataclasses.replace` keeps it.
+    _with_references: InitVar[dict[str, Any] | None] = None
 
     # The engine clears this for a compensation or an eventual operation, whose result nobody reads.
     _needs_result = True
-    # The engine sets this if `operation` has results in place of references.
-    _is_resolved = False
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, _with_references: dict[str, Any] | None) -> None:
+        if _with_references is not None:
+            vars(self)["_with_references"] = _with_references
         given: object = self.context
         if isinstance(given, EarlierResults):
             # The engine passes a lazy object instead of a dict.
@@ -233,13 +237,20 @@ class OperationRequest:
             self.context = self.__dict__.pop("_earlier").as_dict()
             return self.context
 
-    def _for_built_in(self, *, undo: bool) -> tuple[dict[str, Any], bool]:
-        """The operation for a store that resolves references, and whether that is already done."""
-        given: dict[str, Any] | None = vars(self).get("_with_references")
-        # Such a store knows the step's result even if its response was lost.
-        if undo and given is not None and self.operation_id not in self.context:
-            return given, False
-        return self.operation, self._is_resolved
+    def _written(self) -> dict[str, Any] | None:
+        """The operation with its references, if they have been resolved."""
+        return vars(self).get("_with_references")
+
+    def _for_built_in(self, *, undo: bool) -> tuple[dict[str, Any], dict[str, Any] | None]:
+        """The operation for a built-in store, and the results, or None if all is resolved."""
+        if (written := self._written()) is None:
+            return self.operation, self.context
+        if undo and self.operation_id not in self.context:
+            # Such a store knows the step's result even if its response was lost.
+            operation = with_references_to(self.operation_id, self.operation, written)
+            if operation is not self.operation:
+                return operation, {}
+        return self.operation, None
 
     def __getstate__(self) -> dict[str, Any]:
         context = self.context

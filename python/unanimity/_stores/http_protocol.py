@@ -27,7 +27,6 @@ from . import (
     PrepareResult,
 )
 from .answers import is_plain_success, states_failure, with_results
-from .references import has_reference
 
 BODY_BYTES_MAX = 16 << 20
 KEY_HEADER = "idempotency-key"
@@ -76,10 +75,12 @@ def prepare_body(request: PrepareRequest) -> dict[str, Any]:
 def step_body(request: OperationRequest, *, undo: bool) -> dict[str, Any]:
     """Encode a step request."""
     body = {field.name: getattr(request, field.name) for field in fields(request)}
-    body["operation"], is_resolved = request._for_built_in(undo=undo)
-    # The remote store would mistake a part of a result for a reference.
-    if is_resolved and has_reference([*request.context.values()]):
-        body["is_resolved"] = True
+    if (written := request._written()) is not None and (
+        # A built-in store can supply a lost result, and must not take data for a reference.
+        request._for_built_in(undo=undo)[1] is not None
+        or '"$result":' in values_to_json(request.context, "the results")
+    ):
+        body["_with_references"] = written
     return body
 
 
@@ -108,9 +109,7 @@ def argument_of(method: str, body: dict[str, Any]) -> tuple[Any, ...]:
         return ()
     if method == "forget":
         return ([(str(it["transaction_id"]), it["operation_ids"]) for it in body["transactions"]],)
-    request = OperationRequest(**{name: it for name, it in body.items() if name != "is_resolved"})
-    request._is_resolved = body.get("is_resolved") is True
-    return (request,)
+    return (OperationRequest(**body),)
 
 
 def answer_body(method: str, answer: Any) -> dict[str, Any]:

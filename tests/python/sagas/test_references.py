@@ -5,6 +5,7 @@ import itertools
 import socket
 import sqlite3
 from contextlib import asynccontextmanager, closing, nullcontext
+from dataclasses import dataclass, replace
 from decimal import Decimal
 
 import pytest
@@ -17,6 +18,7 @@ from unanimity import (
     Participant,
     Permanent,
     durable,
+    register_type,
 )
 from unanimity.http_store import HttpStore, store_app
 from unanimity.stores import MemoryStore, SqliteStore
@@ -172,7 +174,15 @@ async def test_a_reference_inside_such_data_is_resolved(make_service, tmp_path, 
 
 class Forwarding(Subclass):
     async def execute_operation(self, request):
-        return await super().execute_operation(request)
+        return await super().execute_operation(replace(request, timeout_seconds=30))
+
+
+@dataclass
+class Box:
+    content: dict
+
+
+register_type(Box, lambda it: it.content, Box)
 
 
 @asynccontextmanager
@@ -188,17 +198,55 @@ async def over_http(store):
 
 
 @pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
-@pytest.mark.parametrize("route", ["direct", "subclass", "http"])
-async def test_a_result_that_resembles_a_reference_is_data(make_service, source, route, kind):
-    source.operation("quote")(lambda _: {"ids": [7], "quoted": ID})
+@pytest.mark.parametrize("route", ["direct", "subclass", "staged", "http"])
+@pytest.mark.parametrize("data", [ID, Box(ID)])
+async def test_a_result_that_resembles_a_reference_is_data(
+    make_service, tmp_path, source, data, route, kind
+):
+    source.operation("quote")(lambda _: {"ids": [7], "quoted": data})
     quoted = {"$result": "first", "path": ["quoted"]}
     step = put(quoted, compensation={"type": "put", "key": "undone", "value": quoted})
-    store = Forwarding() if route == "subclass" else MemoryStore()
+    store = Forwarding() if route == "subclass" else STORES.get(route, STORES["memory"])(tmp_path)
     reached = over_http(store) if route == "http" else nullcontext(store)
     async with reached as to, make_service({"source": source, "to": to}) as service:
         request = request_of(kind, {**FIRST, "type": "quote"}, step, FAIL)
         assert "sold out" in (await service.coordinate_transaction(request)).error_message
-        assert [await store.get(it) for it in ("k", "undone")] == [ID, ID]
+        assert [await store.get(it) for it in ("k", "undone")] == [data, data]
+
+
+class Prefixing(MemoryStore):
+    """Changes the keys, and loses the response to each step."""
+
+    async def execute_operation(self, request):
+        await super().execute_operation(
+            replace(request, operation={**request.operation, "key": "a/k"})
+        )
+        raise ConnectionResetError
+
+    async def compensate_operation(self, request):
+        undoing = {**request.operation["compensation"], "key": "a/k"}
+        request.operation = {**request.operation, "compensation": undoing}
+        return await super().compensate_operation(request)
+
+
+class Losing(Own):
+    async def execute_operation(self, request):
+        raise ConnectionResetError
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("reach", [nullcontext, over_http])
+@pytest.mark.parametrize(("make", "key", "own"), [(Prefixing, "a/k", False), (Losing, "k", None)])
+async def test_the_compensation_of_a_lost_response_gets_the_results_that_are_known(
+    make_service, source, make, key, own, reach, kind
+):
+    value = {"earlier": ID, "own": [{"$result": "second", "path": ["existed"]}]}
+    undoing = {"type": "put", "key": "k", "value": value}
+    step = put(ID, operation_id="second", max_retries=0, compensation=undoing)
+    async with reach(store := make()) as to, make_service({"source": source, "to": to}) as service:
+        result = await service.coordinate_transaction(request_of(kind, FIRST, step))
+        assert result.final_state.value == "aborted"
+        assert await store.get(key) == {"earlier": 7, "own": [own]}
 
 
 @durable.workflow

@@ -19,7 +19,8 @@ pub struct JournalOptions {
     /// How long to delay a sync that no caller is waiting for, so that it also covers the records
     /// triggered by the early responses. Default 1 ms.
     pub open_wait_max: Duration,
-    /// How long the writer must be idle before it updates the tables. Default 20 ms.
+    /// How long the writer must be idle before it updates the tables. Default 20 ms. A large
+    /// request lengthens that up to 50 times.
     pub projection_idle: Duration,
     /// How often a batch of records is applied to the tables under load. Default 1 s. The tables
     /// then keep up with `projection_chunk` records per second, and a higher load adds no cost.

@@ -454,7 +454,6 @@ fn operation_request<'py>(
     }?;
     if resolved.is_some() {
         request.setattr("_with_references", given)?;
-        request.setattr("_is_resolved", true)?;
     }
     if !is_result_needed(call) {
         request.setattr(crate::once::intern!(py, "_needs_result"), false)?;

@@ -39,6 +39,7 @@ from .. import (
     PrepareResult,
 )
 from ..answers import with_failure
+from ..references import Resolved
 from ..refusals import denial_of, refusal_of
 from .area import (
     Change,
@@ -435,7 +436,7 @@ class StagedDuties(IStorageStore):
                     "the step was not run, because its compensation reached the store first",
                     is_final=True,
                 )
-            return self._do(step, "execute", request.operation)
+            return self._do(step, "execute", request.operation, request)
 
     def _compensate(self, request: OperationRequest) -> OperationResult:
         with self._staging.locked(request.transaction_id):
@@ -451,7 +452,7 @@ class StagedDuties(IStorageStore):
                 self._staging.release(holder_of_step(step, "execute"))
                 self._staging.record_step(step, "compensate", StepRecord(True, []))
                 return OperationResult(self.store_name, "SUCCESS")
-            return self._do(step, "compensate", undoing)
+            return self._do(step, "compensate", undoing, request)
 
     def _settle_if_done(self, step: tuple[str, str], work: str) -> StepRecord | None:
         """Return a step's record if it is done, and delete any markers that a crash has left."""
@@ -462,7 +463,11 @@ class StagedDuties(IStorageStore):
             self._delete_markers_if_any(self._markers_of(record.changes))
         return record
 
-    def _do(self, step: tuple[str, str], work: str, operation: dict[str, Any]) -> OperationResult:
+    def _do(
+        self, step: tuple[str, str], work: str, operation: dict[str, Any], request: OperationRequest
+    ) -> OperationResult:
+        if request._written() is not None and isinstance(operation, dict):
+            operation = Resolved(operation)
         record = self._settle_if_done(step, work)
         try:
             # The intent is read back, because another process may have recorded its own.

@@ -13,7 +13,7 @@ from ..._exceptions import ConfigError
 from .. import is_async
 from ..listing import Keys, pages_of
 from ..operations import AddOperation, KeyValueOperations
-from ..references import has_reference
+from ..references import Resolved, has_reference
 from .area import Change, CheckFailed, Refused, Vetoed
 from .async_methods import completed
 from .duties import StagedDuties, in_thread, staging_at
@@ -333,7 +333,7 @@ def _checked_value(operation: dict[str, Any]) -> Any:
     except ValueError as error:
         raise Refused(str(error)) from None
     # The search in the text is much faster.
-    if '"$result":' in text and has_reference(value):
+    if '"$result":' in text and not isinstance(operation, Resolved) and has_reference(value):
         raise Refused(
             f"the value of {operation['key']} has the key '$result' in the form of a reference to "
             "the result of a saga's step; rename it"
