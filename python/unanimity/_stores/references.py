@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from enum import Enum
 from typing import Any
+
+from .._engine import values_from_json, values_to_json
 
 
 class Resolved(dict[str, Any]):
@@ -31,14 +34,18 @@ def with_references_to(step: str, value: Any, written: Any) -> Any:
 
     `written` is the value before it was resolved, and before a subclass may have changed it.
     """
-    if value is None and _referred_step(written) == step:
-        return written
+    # In the encoded form, the contents of every type are dicts and lists.
+    encoded, original = (json.loads(values_to_json(it, "the operation")) for it in (value, written))
+    restored = _restored(step, encoded, original)
+    return value if restored == encoded else values_from_json(json.dumps(restored))
+
+
+def _restored(step: str, value: Any, written: Any) -> Any:
+    if value is None and isinstance(written, dict):
+        return written if _referred_step(values_from_json(json.dumps(written))) == step else None
     if isinstance(value, dict) and isinstance(written, dict):
-        new = {name: with_references_to(step, it, written.get(name)) for name, it in value.items()}
-        return value if all(new[name] is it for name, it in value.items()) else new
-    if isinstance(value, (list, tuple)) and isinstance(written, (list, tuple)):
+        return {name: _restored(step, it, written.get(name)) for name, it in value.items()}
+    if isinstance(value, list) and isinstance(written, list):
         pairs = zip(value, written, strict=False)
-        items = [with_references_to(step, *it) for it in pairs] + list(value[len(written) :])
-        is_same = all(new is old for new, old in zip(items, value, strict=True))
-        return value if is_same else getattr(value, "_make", type(value))(items)
+        return [_restored(step, *it) for it in pairs] + value[len(written) :]
     return value

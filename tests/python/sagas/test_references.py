@@ -249,6 +249,29 @@ async def test_the_compensation_of_a_lost_response_gets_the_results_that_are_kno
         assert await store.get(key) == {"earlier": 7, "own": [own]}
 
 
+@dataclass
+class Unregistered:
+    content: dict
+
+
+@pytest.mark.parametrize("kind", [SAGA, CHOREOGRAPHY])
+@pytest.mark.parametrize("reach", [nullcontext, over_http])
+@pytest.mark.parametrize(
+    ("wrap", "stored"),
+    [(Box, Box), (Unregistered, lambda it: {"content": it}), (lambda it: (it,), lambda it: (it,))],
+)
+async def test_a_built_in_store_supplies_a_lost_result_inside_any_type(
+    make_service, source, wrap, stored, reach, kind
+):
+    value = wrap({"earlier": ID, "own": {"$result": "second", "path": ["existed"]}})
+    undoing = {"type": "put", "key": "k", "value": value}
+    step = put(1, operation_id="second", max_retries=0, compensation=undoing)
+    store = Prefixing()
+    async with reach(store) as to, make_service({"source": source, "to": to}) as service:
+        await service.coordinate_transaction(request_of(kind, FIRST, step))
+        assert await store.get("a/k") == stored({"earlier": 7, "own": False})
+
+
 @durable.workflow
 async def echo(value):
     return value
